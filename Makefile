@@ -131,7 +131,7 @@ test-soak: export MESH_LAB_TMPFS ?= true
 test-soak: root ## run the example stack for SOAK_MINUTES (60) with a fault every minute, and look for leaks and lost writes
 	@.ci/setup requests
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture soak::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture stacks::soak::
 
 .PHONY: test-kernel
 test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and send it a request

@@ -33,7 +33,9 @@ fn main() -> ExitCode {
 /// Compiles the eBPF programs, copies the object file to `OUT_DIR` and returns the path of the copy.
 fn build() -> Result<PathBuf, String> {
     let variable = |name: &str| {
-        std::env::var_os(name).map(PathBuf::from).ok_or_else(|| format!("cargo did not set {name}"))
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .ok_or_else(|| format!("cargo did not set {name}"))
     };
     let programs = variable("CARGO_MANIFEST_DIR")?.join("../ebpf/programs");
     let out = variable("OUT_DIR")?;

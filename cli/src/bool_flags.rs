@@ -26,7 +26,11 @@ fn with_values(command: Command) -> Command {
 
 fn with_value(mut flag: Arg) -> Arg {
     if matches!(flag.get_action(), ArgAction::SetTrue) && !flag.is_require_equals_set() {
-        flag = flag.action(ArgAction::Set).value_name("BOOL").num_args(0..=1).require_equals(true);
+        flag = flag
+            .action(ArgAction::Set)
+            .value_name("BOOL")
+            .num_args(0..=1)
+            .require_equals(true);
         flag = flag.default_value("false").default_missing_value("true");
     } else if flag.get_value_parser().type_id() != TypeId::of::<bool>() {
         return flag;
@@ -67,7 +71,15 @@ mod tests {
                 "{line}"
             );
         }
-        assert_eq!(parse::<Line>(["x", "--force=maybe"]).unwrap_err().kind(), ErrorKind::ValueValidation);
-        assert!(!parse::<Line>(["x", "--help"]).unwrap_err().to_string().contains("BOOL"));
+        assert_eq!(
+            parse::<Line>(["x", "--force=maybe"]).unwrap_err().kind(),
+            ErrorKind::ValueValidation
+        );
+        assert!(
+            !parse::<Line>(["x", "--help"])
+                .unwrap_err()
+                .to_string()
+                .contains("BOOL")
+        );
     }
 }

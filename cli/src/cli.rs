@@ -64,7 +64,13 @@ struct Target {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Name of the lab that --node and the 'lab' command use
-    #[arg(long = "name", value_name = "LAB", env = "MESH_LAB", default_value = "lab", id = "lab_name")]
+    #[arg(
+        long = "name",
+        value_name = "LAB",
+        env = "MESH_LAB",
+        default_value = "lab",
+        id = "lab_name"
+    )]
     lab: String,
 }
 
@@ -206,7 +212,9 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
         Command::Man { dir } => return Ok(clap_mangen::generate_to(Cli::command(), dir).map(|()| 0)?),
         _ => {}
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let status = runtime.block_on(async {
         match cli.command {
             Command::Exec(args) => exec::run(&args, &Client::new(cli.target.endpoint()?), output).await,
@@ -240,7 +248,10 @@ async fn report(result: Result<u8, CliError>, target: &Target, output: &mut Outp
     if matches!(result, Ok(1..) | Err(CliError::AlreadyReported))
         && let Ok(endpoint) = target.endpoint()
     {
-        let words: Vec<_> = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+        let words: Vec<_> = env::args_os()
+            .skip(1)
+            .map(|word| word.to_string_lossy().into_owned())
+            .collect();
         suggest::stack_names(&words.join(" "), &Client::new(endpoint), output).await;
     }
     result
@@ -328,9 +339,9 @@ impl Target {
     fn endpoint(&self) -> Result<Endpoint, CliError> {
         match (&self.node, &self.context, &self.host) {
             (Some(node), _, _) => Endpoint::new(&lab::host(&self.lab, node)?, None),
-            (_, Some(_), _) if self.has_host_flag() => {
-                Err(CliError::Usage("--context cannot be used with --host or --cert-path".to_owned()))
-            }
+            (_, Some(_), _) if self.has_host_flag() => Err(CliError::Usage(
+                "--context cannot be used with --host or --cert-path".to_owned(),
+            )),
             (_, None, Some(host)) => {
                 Endpoint::new(host, self.cert_path.as_deref().map(tls_files_in).as_ref())
             }
@@ -363,7 +374,11 @@ mod tests {
 
     fn socket(words: &[&str]) -> Result<String, CliError> {
         let words = ["meshctl"].iter().chain(words).chain(&["info"]);
-        Cli::try_parse_from(words).unwrap().target.endpoint().map(|endpoint| endpoint.host().to_owned())
+        Cli::try_parse_from(words)
+            .unwrap()
+            .target
+            .endpoint()
+            .map(|endpoint| endpoint.host().to_owned())
     }
 
     #[test]
@@ -373,21 +388,41 @@ mod tests {
 
     #[test]
     fn context_flag_conflicts_with_host_flag() {
-        assert_eq!(socket(&["--context", "default"]).unwrap(), "unix:///run/meshd.sock");
-        assert_eq!(socket(&["--context", "default", "-H", "ssh://n1"]).unwrap_err().exit_status(), 64);
+        assert_eq!(
+            socket(&["--context", "default"]).unwrap(),
+            "unix:///run/meshd.sock"
+        );
+        assert_eq!(
+            socket(&["--context", "default", "-H", "ssh://n1"])
+                .unwrap_err()
+                .exit_status(),
+            64
+        );
     }
 
     #[test]
     fn host_flag_selects_socket() {
-        assert_eq!(socket(&["-H", "unix:///tmp/x.sock"]).unwrap(), "unix:///tmp/x.sock");
+        assert_eq!(
+            socket(&["-H", "unix:///tmp/x.sock"]).unwrap(),
+            "unix:///tmp/x.sock"
+        );
     }
 
     #[test]
     #[cfg(feature = "lab")]
     fn node_flag_selects_api_socket_of_lab_node() {
-        assert_eq!(socket(&["--node", "n2"]).unwrap(), "unix:///run/mesh/lab/lab/n2.sock");
-        assert_eq!(socket(&["--node", "n2", "--name", "big"]).unwrap(), "unix:///run/mesh/lab/big/n2.sock");
-        for wrong in [["--node", "../x", "--name", "lab"], ["--node", "n2", "--name", "../x"]] {
+        assert_eq!(
+            socket(&["--node", "n2"]).unwrap(),
+            "unix:///run/mesh/lab/lab/n2.sock"
+        );
+        assert_eq!(
+            socket(&["--node", "n2", "--name", "big"]).unwrap(),
+            "unix:///run/mesh/lab/big/n2.sock"
+        );
+        for wrong in [
+            ["--node", "../x", "--name", "lab"],
+            ["--node", "n2", "--name", "../x"],
+        ] {
             assert_eq!(socket(&wrong).unwrap_err().exit_status(), 64, "{wrong:?}");
         }
     }
@@ -396,8 +431,15 @@ mod tests {
     #[cfg(all(target_os = "linux", not(feature = "lab")))]
     fn lab_commands_suggest_rebuilding_when_lab_feature_is_off() {
         let message = socket(&["--node", "n2"]).unwrap_err().to_string();
-        assert!(message.contains("`make build`") && message.lines().count() == 1, "{message}");
-        for words in [&["lab", "up"][..], &["lab", "--help"], &["lab", "exec", "n1", "--", "ls"]] {
+        assert!(
+            message.contains("`make build`") && message.lines().count() == 1,
+            "{message}"
+        );
+        for words in [
+            &["lab", "up"][..],
+            &["lab", "--help"],
+            &["lab", "exec", "n1", "--", "ls"],
+        ] {
             let cli = Cli::try_parse_from([&["meshctl"], words].concat()).unwrap();
             let output = crate::tests::captured(|output| run(cli, output).map(|_| ()));
             assert_eq!(output, format!("{message}\n"), "{words:?}");

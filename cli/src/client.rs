@@ -38,11 +38,21 @@ impl ImageOptions {
     /// Returns the image options for `spec`. If `with_registry_auth` is set, includes any credentials that the user has
     /// stored for the image's registry, and fails if they cannot be read.
     pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Result<Self, CliError> {
-        let container = spec.task_template.container_spec.as_ref().filter(|_| with_registry_auth);
-        let login = container.map(|it| ConfigFile::of_user().find(&it.image)).transpose();
+        let container = spec
+            .task_template
+            .container_spec
+            .as_ref()
+            .filter(|_| with_registry_auth);
+        let login = container
+            .map(|it| ConfigFile::of_user().find(&it.image))
+            .transpose();
         let login =
             login.map_err(|error| CliError::Failed(format!("cannot use --with-registry-auth: {error}")))?;
-        Ok(Self { login: login.flatten(), no_resolve, refresh: false })
+        Ok(Self {
+            login: login.flatten(),
+            no_resolve,
+            refresh: false,
+        })
     }
 
     /// Returns the query parameters for these options, preceded by `separator`, or an empty string for the defaults.
@@ -99,7 +109,9 @@ pub struct Client {
 impl Client {
     /// Creates a client for the daemon at `endpoint` without connecting.
     pub fn new(endpoint: Endpoint) -> Self {
-        Self { http: HttpClient::new(endpoint) }
+        Self {
+            http: HttpClient::new(endpoint),
+        }
     }
 
     /// Returns the underlying HTTP client, for endpoints that have no dedicated method.
@@ -136,7 +148,10 @@ impl Client {
     /// Sends `POST /swarm/leave`.
     pub async fn leave(&self, force: bool) -> Result<(), CliError> {
         let path = format!("/swarm/leave?force={force}");
-        self.http.with_timeout(self.http.post::<IgnoredAny>(&path, &Value::Null)).await.map(drop)
+        self.http
+            .with_timeout(self.http.post::<IgnoredAny>(&path, &Value::Null))
+            .await
+            .map(drop)
     }
 
     /// Sends `GET /swarm`.
@@ -146,7 +161,11 @@ impl Client {
 
     /// Sends `POST /swarm/update`.
     pub async fn update_swarm(&self, version: u64, spec: &SwarmSpec, rotate: Rotate) -> Result<(), CliError> {
-        let Rotate { worker, manager, unlock_key } = rotate;
+        let Rotate {
+            worker,
+            manager,
+            unlock_key,
+        } = rotate;
         let path = format!(
             "/swarm/update?version={version}&rotateWorkerToken={worker}&rotateManagerToken={manager}\
              &rotateManagerUnlockKey={unlock_key}"
@@ -156,12 +175,17 @@ impl Client {
 
     /// Sends `GET /swarm/unlockkey`. Returns an empty string if autolock is off.
     pub async fn unlock_key(&self) -> Result<String, CliError> {
-        self.http.get::<UnlockKey>("/swarm/unlockkey").await.map(|response| response.unlock_key)
+        self.http
+            .get::<UnlockKey>("/swarm/unlockkey")
+            .await
+            .map(|response| response.unlock_key)
     }
 
     /// Sends `POST /swarm/unlock`.
     pub async fn unlock(&self, key: &str) -> Result<(), CliError> {
-        let body = UnlockKey { unlock_key: key.to_owned() };
+        let body = UnlockKey {
+            unlock_key: key.to_owned(),
+        };
         self.http.post::<Value>("/swarm/unlock", &body).await.map(|_| ())
     }
 
@@ -172,7 +196,9 @@ impl Client {
 
     /// Sends `GET /nodes/ID`.
     pub async fn node(&self, reference: &str) -> Result<Node, CliError> {
-        self.http.get(&format!("/nodes/{}", percent_encode(reference))).await
+        self.http
+            .get(&format!("/nodes/{}", percent_encode(reference)))
+            .await
     }
 
     /// Sends `POST /nodes/ID/update`.
@@ -183,7 +209,8 @@ impl Client {
 
     /// Sends `DELETE /nodes/ID`.
     pub async fn remove_node(&self, reference: &str, force: bool) -> Result<(), CliError> {
-        self.remove(&format!("/nodes/{}?force={force}", percent_encode(reference))).await
+        self.remove(&format!("/nodes/{}?force={force}", percent_encode(reference)))
+            .await
     }
 
     /// Sends `GET /volumes`.
@@ -193,12 +220,15 @@ impl Client {
 
     /// Sends `POST /volumes/create`.
     pub async fn create_volume(&self, request: &VolumeCreate) -> Result<Volume, CliError> {
-        self.http.with_timeout(self.http.post("/volumes/create", request)).await
+        self.http
+            .with_timeout(self.http.post("/volumes/create", request))
+            .await
     }
 
     /// Sends `DELETE /volumes/NAME`.
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<(), CliError> {
-        self.remove(&format!("/volumes/{}?force={force}", percent_encode(name))).await
+        self.remove(&format!("/volumes/{}?force={force}", percent_encode(name)))
+            .await
     }
 
     /// Sends `POST /volumes/prune`.
@@ -214,12 +244,15 @@ impl Client {
 
     /// Sends `POST /networks/create`.
     pub async fn create_network(&self, request: &NetworkCreate) -> Result<NetworkCreated, CliError> {
-        self.http.with_timeout(self.http.post("/networks/create", request)).await
+        self.http
+            .with_timeout(self.http.post("/networks/create", request))
+            .await
     }
 
     /// Sends `DELETE /networks/ID`.
     pub async fn remove_network(&self, reference: &str) -> Result<(), CliError> {
-        self.remove(&format!("/networks/{}", percent_encode(reference))).await
+        self.remove(&format!("/networks/{}", percent_encode(reference)))
+            .await
     }
 
     /// Sends `POST /networks/prune`.
@@ -231,7 +264,10 @@ impl Client {
     /// Sends `POST /networks/ID/connect` or `POST /networks/ID/disconnect`, as `action` specifies.
     pub async fn change_connection(&self, network: &str, action: &str, body: &Value) -> Result<(), CliError> {
         let path = format!("/networks/{}/{action}", percent_encode(network));
-        self.http.with_timeout(self.http.post::<Value>(&path, body)).await.map(|_| ())
+        self.http
+            .with_timeout(self.http.post::<Value>(&path, body))
+            .await
+            .map(|_| ())
     }
 
     /// Sends `GET /services`, requesting the task counts of each service.
@@ -246,12 +282,19 @@ impl Client {
 
     /// Sends `GET /services/ID`.
     pub async fn service(&self, reference: &str) -> Result<Service, CliError> {
-        self.http.get(&format!("/services/{}", percent_encode(reference))).await
+        self.http
+            .get(&format!("/services/{}", percent_encode(reference)))
+            .await
     }
 
     /// Fetches a service, with default values filled in for its unset fields.
     pub async fn service_with_defaults(&self, reference: &str) -> Result<Service, CliError> {
-        self.http.get(&format!("/services/{}?insertDefaults=true", percent_encode(reference))).await
+        self.http
+            .get(&format!(
+                "/services/{}?insertDefaults=true",
+                percent_encode(reference)
+            ))
+            .await
     }
 
     /// Sends `POST /services/create`.
@@ -272,8 +315,15 @@ impl Client {
         spec: &ServiceSpec,
         image: &ImageOptions,
     ) -> Result<Vec<String>, CliError> {
-        let path = format!("/services/{}/update?version={version}{}", percent_encode(id), image.query('&'));
-        let updated: CreateResponse = self.http.post_with_login(&path, spec, image.login.as_ref()).await?;
+        let path = format!(
+            "/services/{}/update?version={version}{}",
+            percent_encode(id),
+            image.query('&')
+        );
+        let updated: CreateResponse = self
+            .http
+            .post_with_login(&path, spec, image.login.as_ref())
+            .await?;
         Ok(updated.warnings.unwrap_or_default())
     }
 
@@ -286,10 +336,21 @@ impl Client {
         spec: &ServiceSpec,
         no_resolve: bool,
     ) -> Result<Vec<String>, CliError> {
-        let image = ImageOptions { no_resolve, ..ImageOptions::default() }.query('&');
-        let path =
-            format!("/services/{}/update?version={version}&rollback=previous{image}", percent_encode(id));
-        Ok(self.http.post::<CreateResponse>(&path, spec).await?.warnings.unwrap_or_default())
+        let image = ImageOptions {
+            no_resolve,
+            ..ImageOptions::default()
+        }
+        .query('&');
+        let path = format!(
+            "/services/{}/update?version={version}&rollback=previous{image}",
+            percent_encode(id)
+        );
+        Ok(self
+            .http
+            .post::<CreateResponse>(&path, spec)
+            .await?
+            .warnings
+            .unwrap_or_default())
     }
 
     /// Verifies credentials with their registry (`POST /auth`).
@@ -299,18 +360,27 @@ impl Client {
 
     /// Sends `POST /mesh/v1/services/ID/rebalance`.
     pub async fn rebalance_service(&self, id: &str, parallelism: u32) -> Result<(), CliError> {
-        let path = format!("/mesh/v1/services/{}/rebalance?parallelism={parallelism}", percent_encode(id));
+        let path = format!(
+            "/mesh/v1/services/{}/rebalance?parallelism={parallelism}",
+            percent_encode(id)
+        );
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
     }
 
     /// Sends `POST /mesh/v1/services/ID/run`.
     pub async fn run_job(&self, id: &str) -> Result<JobStatus, CliError> {
-        self.http.post(&format!("/mesh/v1/services/{}/run", percent_encode(id)), &Value::Null).await
+        self.http
+            .post(
+                &format!("/mesh/v1/services/{}/run", percent_encode(id)),
+                &Value::Null,
+            )
+            .await
     }
 
     /// Sends `DELETE /services/ID`.
     pub async fn remove_service(&self, reference: &str) -> Result<(), CliError> {
-        self.remove(&format!("/services/{}", percent_encode(reference))).await
+        self.remove(&format!("/services/{}", percent_encode(reference)))
+            .await
     }
 
     /// Sends `GET /secrets` or `GET /configs`.
@@ -320,18 +390,24 @@ impl Client {
 
     /// Sends `GET /secrets/ID` or `GET /configs/ID`.
     pub async fn content(&self, kind: ContentKind, reference: &str) -> Result<Content, CliError> {
-        self.http.get(&format!("/{}/{}", kind.collection(), percent_encode(reference))).await
+        self.http
+            .get(&format!("/{}/{}", kind.collection(), percent_encode(reference)))
+            .await
     }
 
     /// Creates a secret or config and returns its ID.
     pub async fn create_content(&self, kind: ContentKind, spec: &ContentSpec) -> Result<String, CliError> {
         let path = format!("/{}/create", kind.collection());
-        self.http.post::<CreateResponse>(&path, spec).await.map(|made| made.id)
+        self.http
+            .post::<CreateResponse>(&path, spec)
+            .await
+            .map(|made| made.id)
     }
 
     /// Sends `DELETE /secrets/ID` or `DELETE /configs/ID`.
     pub async fn remove_content(&self, kind: ContentKind, reference: &str) -> Result<(), CliError> {
-        self.remove(&format!("/{}/{}", kind.collection(), percent_encode(reference))).await
+        self.remove(&format!("/{}/{}", kind.collection(), percent_encode(reference)))
+            .await
     }
 
     /// Sends `GET /tasks`.
@@ -359,7 +435,10 @@ impl Client {
     /// Sends `POST /containers/ID/exec` and returns the ID of the exec instance.
     pub async fn create_exec(&self, container: &str, command: &ExecCreate) -> Result<String, CliError> {
         let path = format!("/containers/{}/exec", percent_encode(container));
-        self.http.post::<ExecCreated>(&path, command).await.map(|made| made.id)
+        self.http
+            .post::<ExecCreated>(&path, command)
+            .await
+            .map(|made| made.id)
     }
 
     /// Sends `GET /exec/ID/json`.
@@ -398,11 +477,19 @@ impl Client {
         changes: &[String],
         message: &str,
     ) -> Result<String, CliError> {
-        let changes = changes.iter().flat_map(|change| ["&changes=".to_owned(), percent_encode(change)]);
+        let changes = changes
+            .iter()
+            .flat_map(|change| ["&changes=".to_owned(), percent_encode(change)]);
         let changes: String = changes.collect();
         let (name, message) = (percent_encode(name), percent_encode(message));
         let path = format!("/images/create?fromSrc=-&repo={name}&message={message}{changes}");
-        Ok(self.http.upload_image(&path, root).await?.pop().unwrap_or_default().status)
+        Ok(self
+            .http
+            .upload_image(&path, root)
+            .await?
+            .pop()
+            .unwrap_or_default()
+            .status)
     }
 
     /// Downloads images as a tar archive (`GET /images/get`), passing each chunk to `write`.
@@ -411,19 +498,30 @@ impl Client {
         names: &[String],
         write: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), CliError> {
-        let names: Vec<_> = names.iter().map(|name| format!("names={}", percent_encode(name))).collect();
-        self.http.download(&format!("/images/get?{}", names.join("&")), write).await
+        let names: Vec<_> = names
+            .iter()
+            .map(|name| format!("names={}", percent_encode(name)))
+            .collect();
+        self.http
+            .download(&format!("/images/get?{}", names.join("&")), write)
+            .await
     }
 
     /// Sends `POST /images/NAME/tag`.
     pub async fn tag_image(&self, name: &str, reference: &str) -> Result<(), CliError> {
-        let path = format!("/images/{}/tag?repo={}", percent_encode(name), percent_encode(reference));
+        let path = format!(
+            "/images/{}/tag?repo={}",
+            percent_encode(name),
+            percent_encode(reference)
+        );
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
     }
 
     /// Sends `DELETE /images/NAME`.
     pub async fn remove_image(&self, name: &str, force: bool) -> Result<Vec<ImageRemoval>, CliError> {
-        self.http.delete(&format!("/images/{}?force={force}", percent_encode(name))).await
+        self.http
+            .delete(&format!("/images/{}?force={force}", percent_encode(name)))
+            .await
     }
 
     /// Sends `POST /images/prune`.
@@ -438,17 +536,31 @@ impl Client {
     /// a service, the daemon fills in the default values of unset fields.
     pub async fn inspect(&self, collection: &str, reference: &str) -> Result<Value, CliError> {
         // Docker's inspect paths for images and containers end in `/json`.
-        let view = if matches!(collection, "images" | "containers") { "/json" } else { "" };
-        self.http.get(&format!("/{collection}/{}{view}?insertDefaults=true", percent_encode(reference))).await
+        let view = if matches!(collection, "images" | "containers") {
+            "/json"
+        } else {
+            ""
+        };
+        self.http
+            .get(&format!(
+                "/{collection}/{}{view}?insertDefaults=true",
+                percent_encode(reference)
+            ))
+            .await
     }
 
     /// Lists objects with a GET request. The URL is `prefix`, which must end with `?` or `&`, followed by `filters` as
     /// a query parameter.
     async fn list<T: DeserializeOwned>(&self, prefix: &str, filters: &Filters) -> Result<T, CliError> {
-        self.http.get(&format!("{prefix}filters={}", percent_encode(&filters.to_json()))).await
+        self.http
+            .get(&format!("{prefix}filters={}", percent_encode(&filters.to_json())))
+            .await
     }
 
     async fn remove(&self, path: &str) -> Result<(), CliError> {
-        self.http.with_timeout(self.http.delete::<IgnoredAny>(path)).await.map(drop)
+        self.http
+            .with_timeout(self.http.delete::<IgnoredAny>(path))
+            .await
+            .map(drop)
     }
 }

@@ -69,7 +69,10 @@ impl ContextStore {
         if !path.exists() {
             return Ok(DEFAULT_CONTEXT.to_owned());
         }
-        Ok(fs::read_to_string(&path).map_err(unreadable(&path))?.trim().to_owned())
+        Ok(mesh_text::read_file(&path)
+            .map_err(unreadable(&path))?
+            .trim()
+            .to_owned())
     }
 
     /// Makes `name` the current context. Fails if meshctl cannot use that context.
@@ -85,7 +88,10 @@ impl ContextStore {
         }
         let dir = self.dir("meta", name);
         if !dir.exists() {
-            return Err(CliError::NoSuch { kind: "context", name: name.to_owned() });
+            return Err(CliError::NoSuch {
+                kind: "context",
+                name: name.to_owned(),
+            });
         }
         read(&dir)
     }
@@ -122,7 +128,9 @@ impl ContextStore {
         let is_allowed = |it: char| it.is_ascii_alphanumeric() || "_.+-".contains(it);
         if name.len() < 2 || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
             let expected = "use at least two letters, digits or _.+- and start with a letter or digit";
-            return Err(CliError::Usage(format!("invalid context name {name:?}: {expected}")));
+            return Err(CliError::Usage(format!(
+                "invalid context name {name:?}: {expected}"
+            )));
         }
         if name == DEFAULT_CONTEXT || self.dir("meta", name).exists() {
             return Err(CliError::Failed(format!("context {name} already exists")));
@@ -130,19 +138,32 @@ impl ContextStore {
         Endpoint::new(context.host(), tls_files)?;
         let copies = tls_files_in(&self.dir("tls", name).join("docker"));
         for (source, copy) in tls_files.into_iter().flatten().zip(&copies) {
-            write_private(copy, &fs::read(source).map_err(unreadable(source))?)?;
+            write_private(
+                copy,
+                mesh_text::read_file(source)
+                    .map_err(unreadable(source))?
+                    .as_bytes(),
+            )?;
         }
-        write_private(&self.dir("meta", name).join("meta.json"), context.0.to_string().as_bytes())
+        write_private(
+            &self.dir("meta", name).join("meta.json"),
+            context.0.to_string().as_bytes(),
+        )
     }
 
     /// Deletes a context and its TLS files. Fails if the context was selected with `meshctl context use`, unless
     /// `force` is set.
     pub fn remove(&self, name: &str, force: bool) -> Result<(), CliError> {
         if name == DEFAULT_CONTEXT {
-            return Err(CliError::Failed("the default context cannot be removed".to_owned()));
+            return Err(CliError::Failed(
+                "the default context cannot be removed".to_owned(),
+            ));
         }
         if !self.dir("meta", name).exists() {
-            return Err(CliError::NoSuch { kind: "context", name: name.to_owned() });
+            return Err(CliError::NoSuch {
+                kind: "context",
+                name: name.to_owned(),
+            });
         }
         if self.selected()? == name {
             if !force {
@@ -152,7 +173,11 @@ impl ContextStore {
             }
             self.select(DEFAULT_CONTEXT)?;
         }
-        for dir in ["tls", "meta"].map(|kind| self.dir(kind, name)).iter().filter(|dir| dir.exists()) {
+        for dir in ["tls", "meta"]
+            .map(|kind| self.dir(kind, name))
+            .iter()
+            .filter(|dir| dir.exists())
+        {
             fs::remove_dir_all(dir)
                 .map_err(|error| CliError::Failed(format!("cannot remove {}: {error}", dir.display())))?;
         }
@@ -165,26 +190,37 @@ impl ContextStore {
 
     /// Returns a context's `meta` or `tls` directory, which Docker names after the SHA-256 of the context's name.
     fn dir(&self, kind: &str, name: &str) -> PathBuf {
-        self.0.join("contexts").join(kind).join(format!("{:x}", Sha256::digest(name)))
+        self.0
+            .join("contexts")
+            .join(kind)
+            .join(format!("{:x}", Sha256::digest(name)))
     }
 }
 
 fn read(dir: &Path) -> Result<Context, CliError> {
     let path = dir.join("meta.json");
-    let parsed = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
+    let parsed = mesh_text::read_file(&path).and_then(|text| Ok(serde_json::from_str(&text)?));
     parsed.map(Context).map_err(unreadable(&path))
 }
 
 fn unreadable(path: &Path) -> impl Fn(io::Error) -> CliError {
-    move |source| CliError::File { path: path.display().to_string(), source }
+    move |source| CliError::File {
+        path: path.display().to_string(),
+        source,
+    }
 }
 
 /// Writes a file that only this user can read, and creates its directory.
 pub fn write_private(path: &Path, contents: &[u8]) -> Result<(), CliError> {
     let failed = |error: io::Error| CliError::Failed(format!("cannot write {}: {error}", path.display()));
-    DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name("")).map_err(failed)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path.with_file_name(""))
+        .map_err(failed)?;
     let mut file = OutputFile::create(path, 0o600)?;
-    file.write(contents).map_err(|error| CliError::Failed(error.to_string()))?;
+    file.write(contents)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
     file.finish()
 }
 
@@ -200,18 +236,31 @@ mod tests {
         assert!(store.create(&Context::new("prod", "", "ssh://n2"), None).is_err());
         assert!(store.select("other").is_err());
         store.select("prod").unwrap();
-        assert_eq!(store.endpoint(&store.selected().unwrap()).unwrap().host(), "ssh://n1");
+        assert_eq!(
+            store.endpoint(&store.selected().unwrap()).unwrap().host(),
+            "ssh://n1"
+        );
         assert!(store.remove("prod", false).is_err());
         store.remove("prod", true).unwrap();
-        assert_eq!((store.selected().unwrap(), store.list().unwrap().len()), (DEFAULT_CONTEXT.to_owned(), 1));
+        assert_eq!(
+            (store.selected().unwrap(), store.list().unwrap().len()),
+            (DEFAULT_CONTEXT.to_owned(), 1)
+        );
     }
 
     #[test]
     fn unusable_context_is_not_stored() {
         let dir = tempfile::tempdir().unwrap();
         let store = ContextStore(dir.path().to_owned());
-        for (name, host) in [("default", "ssh://n1"), ("../x", "ssh://n1"), ("prod", "tcp://n1")] {
-            assert!(store.create(&Context::new(name, "", host), None).is_err(), "{name} {host}");
+        for (name, host) in [
+            ("default", "ssh://n1"),
+            ("../x", "ssh://n1"),
+            ("prod", "tcp://n1"),
+        ] {
+            assert!(
+                store.create(&Context::new(name, "", host), None).is_err(),
+                "{name} {host}"
+            );
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

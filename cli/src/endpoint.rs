@@ -44,7 +44,11 @@ pub struct Endpoint {
 enum Transport {
     Unix(PathBuf),
     Ssh(SshCommand),
-    Tls { name: ServerName<'static>, port: u16, config: Arc<ClientConfig> },
+    Tls {
+        name: ServerName<'static>,
+        port: u16,
+        config: Arc<ClientConfig>,
+    },
 }
 
 impl Endpoint {
@@ -56,10 +60,15 @@ impl Endpoint {
         let invalid = |reason: &str| CliError::Usage(format!("invalid host {host:?}: {reason}"));
         let path = host.strip_prefix("unix://").unwrap_or(host);
         let uri = parse_uri(host);
-        let transport = match (uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri))), tls_files) {
+        let transport = match (
+            uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri))),
+            tls_files,
+        ) {
             (Some(("tcp", uri)), Some(files)) => {
                 let name = ServerName::try_from(host_name(uri).to_owned());
-                let name = name.ok().filter(|_| matches!(uri.path(), "" | "/") && !host.contains('@'));
+                let name = name
+                    .ok()
+                    .filter(|_| matches!(uri.path(), "" | "/") && !host.contains('@'));
                 Transport::Tls {
                     name: name.ok_or_else(|| invalid("expected tcp://HOST[:PORT]"))?,
                     port: uri.port_u16().unwrap_or(TLS_PORT),
@@ -78,16 +87,29 @@ impl Endpoint {
                     .ok_or_else(|| invalid("expected ssh://[USER@]HOST[:PORT][/SOCKET]"))?,
             ),
             _ if path.starts_with('/') => {
-                return Ok(Self { host: format!("unix://{path}"), transport: Transport::Unix(path.into()) });
+                return Ok(Self {
+                    host: format!("unix://{path}"),
+                    transport: Transport::Unix(path.into()),
+                });
             }
-            _ => return Err(invalid("expected unix:///PATH, ssh://[USER@]HOST or tcp://HOST[:PORT]")),
+            _ => {
+                return Err(invalid(
+                    "expected unix:///PATH, ssh://[USER@]HOST or tcp://HOST[:PORT]",
+                ));
+            }
         };
-        Ok(Self { host: host.to_owned(), transport })
+        Ok(Self {
+            host: host.to_owned(),
+            transport,
+        })
     }
 
     /// Returns an endpoint whose connections are the standard input and output of `command`. Messages call it `host`.
     pub fn through(host: String, command: SshCommand) -> Self {
-        Self { host, transport: Transport::Ssh(command) }
+        Self {
+            host,
+            transport: Transport::Ssh(command),
+        }
     }
 
     /// Returns the address in the format of `--host`.
@@ -102,7 +124,10 @@ impl Endpoint {
 
     /// Opens a connection. If SSH or the daemon rejects the client, the failure appears only when the stream is read.
     pub async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        self.open().await.map_err(|reason| CliError::Unreachable { host: self.host.clone(), reason })
+        self.open().await.map_err(|reason| CliError::Unreachable {
+            host: self.host.clone(),
+            reason,
+        })
     }
 
     async fn open(&self) -> io::Result<Box<dyn Stream>> {
@@ -113,7 +138,9 @@ impl Endpoint {
                 let handshake = async {
                     let stream = TcpStream::connect((name.to_str().as_ref(), *port)).await?;
                     stream.set_nodelay(true)?;
-                    TlsConnector::from(Arc::clone(config)).connect(name.clone(), stream).await
+                    TlsConnector::from(Arc::clone(config))
+                        .connect(name.clone(), stream)
+                        .await
                 };
                 Ok(Box::new(tokio::time::timeout(CONNECT_TIMEOUT, handshake).await??))
             }
@@ -127,7 +154,9 @@ pub fn tls_files_in(dir: &Path) -> [PathBuf; 3] {
 }
 
 fn parse_uri(host: &str) -> Option<Uri> {
-    host.parse::<Uri>().ok().filter(|uri| uri.query().is_none() && has_valid_port(uri))
+    host.parse::<Uri>()
+        .ok()
+        .filter(|uri| uri.query().is_none() && has_valid_port(uri))
 }
 
 /// Returns the host of `uri`, without the brackets around an IPv6 address.
@@ -138,7 +167,10 @@ fn host_name(uri: &Uri) -> &str {
 /// Returns whether the port in `uri` is absent or a valid port number. This check is needed because [`Uri`] treats an
 /// invalid port as absent.
 fn has_valid_port(uri: &Uri) -> bool {
-    let (authority, host) = (uri.authority().map_or("", |it| it.as_str()), uri.host().unwrap_or_default());
+    let (authority, host) = (
+        uri.authority().map_or("", |it| it.as_str()),
+        uri.host().unwrap_or_default(),
+    );
     uri.port_u16().is_some() || authority.rsplit('@').next() == Some(host)
 }
 
@@ -176,7 +208,10 @@ impl SshTarget {
 
     /// Returns the `ssh` arguments for running `command` in the user's login shell.
     pub fn arguments(&self, command: String) -> Vec<String> {
-        let mut arguments = vec!["-T".to_owned(), format!("-oConnectTimeout={}", CONNECT_TIMEOUT.as_secs())];
+        let mut arguments = vec![
+            "-T".to_owned(),
+            format!("-oConnectTimeout={}", CONNECT_TIMEOUT.as_secs()),
+        ];
         arguments.extend(self.user.as_ref().map(|user| format!("-l{user}")));
         arguments.extend(self.port.map(|port| format!("-p{port}")));
         arguments.extend(["--".to_owned(), self.name.clone(), command]);
@@ -206,17 +241,28 @@ pub struct SshCommand {
 
 impl fmt::Debug for SshCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SshCommand").field("arguments", &self.arguments).finish_non_exhaustive()
+        f.debug_struct("SshCommand")
+            .field("arguments", &self.arguments)
+            .finish_non_exhaustive()
     }
 }
 
 /// Starts `ssh`, and returns a socket that is connected to its standard input and output. The program prints its own
 /// errors and prompts, and exits when the socket is closed.
-fn start_ssh(SshCommand { arguments, first_line }: &SshCommand) -> io::Result<UnixStream> {
+fn start_ssh(
+    SshCommand {
+        arguments,
+        first_line,
+    }: &SshCommand,
+) -> io::Result<UnixStream> {
     let (mut ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.write_all(first_line.as_deref().unwrap_or_default().as_bytes())?;
     let theirs = OwnedFd::from(theirs);
-    let started = Command::new("ssh").args(arguments).stdin(theirs.try_clone()?).stdout(theirs).spawn();
+    let started = Command::new("ssh")
+        .args(arguments)
+        .stdin(theirs.try_clone()?)
+        .stdout(theirs)
+        .spawn();
     started.map_err(|error| io::Error::other(format!("cannot run ssh: {error}")))?;
     ours.set_nonblocking(true)?;
     UnixStream::from_std(ours)
@@ -229,22 +275,30 @@ fn tls_config([root, certificate, key]: &[PathBuf; 3]) -> Result<ClientConfig, C
             source: io::Error::other(error.to_string()),
         }
     }
+    let read = |path: &Path| mesh_text::read_file(path).map_err(unreadable(path));
     let certificates = |path: &Path| {
-        CertificateDer::pem_file_iter(path)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        CertificateDer::pem_slice_iter(read(path)?.as_bytes())
+            .collect::<Result<Vec<_>, _>>()
             .map_err(unreadable(path))
     };
     let mut roots = RootCertStore::empty();
     for trusted in certificates(root)? {
         roots.add(trusted).map_err(unreadable(root))?;
     }
-    let key = PrivateKeyDer::from_pem_file(key).map_err(unreadable(key))?;
+    let key = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(unreadable(key))?;
     let chain = certificates(certificate)?;
     ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_root_certificates(roots).with_client_auth_cert(chain, key))
+        .and_then(|builder| {
+            builder
+                .with_root_certificates(roots)
+                .with_client_auth_cert(chain, key)
+        })
         .map_err(|error| {
-            CliError::Failed(format!("cannot use the certificate {}: {error}", certificate.display()))
+            CliError::Failed(format!(
+                "cannot use the certificate {}: {error}",
+                certificate.display()
+            ))
         })
 }
 
@@ -269,8 +323,14 @@ mod tests {
     #[test]
     fn ssh_host_becomes_dial_stdio_command() {
         assert_eq!(ssh("ssh://n1"), "-- n1 meshctl system dial-stdio");
-        assert_eq!(ssh("ssh://ann@[::1]:2222"), "-lann -p2222 -- ::1 meshctl system dial-stdio");
-        assert_eq!(ssh("ssh://n1/run/a;b"), "-- n1 meshctl --host 'unix:///run/a;b' system dial-stdio");
+        assert_eq!(
+            ssh("ssh://ann@[::1]:2222"),
+            "-lann -p2222 -- ::1 meshctl system dial-stdio"
+        );
+        assert_eq!(
+            ssh("ssh://n1/run/a;b"),
+            "-- n1 meshctl --host 'unix:///run/a;b' system dial-stdio"
+        );
     }
 
     #[test]
@@ -282,7 +342,11 @@ mod tests {
         }
         let files = tls_files_in(Path::new("/nonexistent"));
         for host in ["ssh://n1", "unix:///run/x.sock", "tcp://n1/path", "tcp://ann@n1"] {
-            assert_eq!(Endpoint::new(host, Some(&files)).unwrap_err().exit_status(), 64, "{host}");
+            assert_eq!(
+                Endpoint::new(host, Some(&files)).unwrap_err().exit_status(),
+                64,
+                "{host}"
+            );
         }
     }
 }

@@ -94,14 +94,25 @@ impl CliError {
 
     /// Returns the code of the daemon's error. A Docker Engine's errors have none.
     pub fn code(&self) -> Option<ErrorCode> {
-        if let Self::Daemon { code, .. } = self { *code } else { None }
+        if let Self::Daemon { code, .. } = self {
+            *code
+        } else {
+            None
+        }
     }
 
     /// Converts the daemon's "not found" error for a request that names only `name` to
     /// [`CliError::NoSuch`], whose message matches Docker's.
     /// Returns other errors unchanged.
     pub fn or_no_such(self, kind: &'static str, name: &str) -> Self {
-        if self.is_not_found() { Self::NoSuch { kind, name: name.to_owned() } } else { self }
+        if self.is_not_found() {
+            Self::NoSuch {
+                kind,
+                name: name.to_owned(),
+            }
+        } else {
+            self
+        }
     }
 }
 
@@ -188,7 +199,10 @@ mod tests {
     use super::*;
 
     fn connect_error(kind: std::io::ErrorKind) -> CliError {
-        CliError::Unreachable { host: "unix:///x".to_owned(), reason: kind.into() }
+        CliError::Unreachable {
+            host: "unix:///x".to_owned(),
+            reason: kind.into(),
+        }
     }
 
     fn daemon_error(status: u16, message: &str) -> CliError {
@@ -223,7 +237,10 @@ mod tests {
     #[test]
     fn exit_status_is_64_only_for_usage_and_template_errors() {
         assert_eq!(CliError::Usage(String::new()).exit_status(), 64);
-        assert_eq!(CliError::Template(mesh_template::TemplateError::TooExpensive).exit_status(), 64);
+        assert_eq!(
+            CliError::Template(mesh_template::TemplateError::TooExpensive).exit_status(),
+            64
+        );
         assert_eq!(daemon_error(400, "x").exit_status(), 1);
         let absent = connect_error(std::io::ErrorKind::NotFound);
         assert!(
@@ -237,7 +254,10 @@ mod tests {
     #[test]
     fn socket_permission_error_suggests_sudo() {
         let message = connect_error(std::io::ErrorKind::PermissionDenied).to_string();
-        assert!(message.starts_with("permission denied") && message.contains("sudo"), "{message}");
+        assert!(
+            message.starts_with("permission denied") && message.contains("sudo"),
+            "{message}"
+        );
         assert!(!message.contains("Is meshd running?"), "{message}");
     }
 }

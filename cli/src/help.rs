@@ -7,8 +7,16 @@ use clap::Command;
 /// The headings and their commands, in the order of the help text. Each visible command must be in one group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Common Commands", &["stack", "service", "logs", "exec"]),
-    ("Swarm Commands", &["swarm", "node", "network", "volume", "backup", "secret", "config", "user"]),
-    ("Traffic Commands", &["route", "certificate", "policy", "vip", "port-forward"]),
+    (
+        "Swarm Commands",
+        &[
+            "swarm", "node", "network", "volume", "backup", "secret", "config", "user",
+        ],
+    ),
+    (
+        "Traffic Commands",
+        &["route", "certificate", "policy", "vip", "port-forward"],
+    ),
     (
         "Troubleshooting Commands",
         &[
@@ -28,10 +36,25 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Container Commands",
-        &["container", "ps", "run", "cp", "stats", "top", "stop", "restart", "kill", "wait", "rm"],
+        &[
+            "container",
+            "ps",
+            "run",
+            "cp",
+            "stats",
+            "top",
+            "stop",
+            "restart",
+            "kill",
+            "wait",
+            "rm",
+        ],
     ),
     ("Image Commands", &["image", "images", "pull", "login", "logout"]),
-    ("Other Commands", &["context", "info", "version", "lab", "completion"]),
+    (
+        "Other Commands",
+        &["context", "info", "version", "lab", "completion"],
+    ),
 ];
 
 /// An extension of clap's builder, which has only one heading for all subcommands.
@@ -43,16 +66,26 @@ pub trait GroupedHelp {
 impl GroupedHelp for Command {
     fn grouped_help(self) -> Self {
         let (header, literal) = (self.get_styles().get_header(), self.get_styles().get_literal());
-        let width = self.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
+        let width = self
+            .get_subcommands()
+            .map(|it| it.get_name().len())
+            .max()
+            .unwrap_or(0);
         let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
         for (heading, names) in GROUPS {
             let _ = writeln!(text, "\n{header}{heading}:{header:#}");
             for command in names.iter().filter_map(|name| self.find_subcommand(name)) {
-                let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+                let (name, about) = (
+                    command.get_name(),
+                    command.get_about().cloned().unwrap_or_default(),
+                );
                 let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {about}");
             }
         }
-        let _ = write!(text, "\n{header}Global Options:{header:#}\n{{options}}{{after-help}}");
+        let _ = write!(
+            text,
+            "\n{header}Global Options:{header:#}\n{{options}}{{after-help}}"
+        );
         self.help_template(text)
     }
 }
@@ -70,7 +103,10 @@ mod tests {
         let command = Cli::command();
         let visible = command.get_subcommands().filter(|it| !it.is_hide_set());
         let mut visible: Vec<_> = visible.map(Command::get_name).collect();
-        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut grouped: Vec<_> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied())
+            .collect();
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible, "add each command to one of the GROUPS");
@@ -79,8 +115,14 @@ mod tests {
     #[test]
     fn help_lists_groups_and_fits_terminal() {
         let help = Cli::command().render_help().to_string();
-        assert!(help.contains("\nImage Commands:\n  image         Manage the images on a node\n"), "{help}");
-        assert!(help.contains("\nGlobal Options:\n  -H, --host") && help.contains("\nExamples:"), "{help}");
+        assert!(
+            help.contains("\nImage Commands:\n  image         Manage the images on a node\n"),
+            "{help}"
+        );
+        assert!(
+            help.contains("\nGlobal Options:\n  -H, --host") && help.contains("\nExamples:"),
+            "{help}"
+        );
         assert!(help.lines().all(|line| line.chars().count() <= WIDTH), "{help}");
     }
 }

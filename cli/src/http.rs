@@ -12,7 +12,7 @@ use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use mesh_api::decode::{decode, decode_value};
+use mesh_api::decode::{decode, decode_up_to};
 use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_api::engine::image::Progress;
@@ -40,7 +40,10 @@ pub struct HttpClient {
 impl HttpClient {
     /// Creates a client without connecting.
     pub fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, connections: Connections::default() }
+        Self {
+            endpoint,
+            connections: Connections::default(),
+        }
     }
 
     /// Returns the daemon's address in the format of `--host`.
@@ -55,7 +58,10 @@ impl HttpClient {
     ) -> Result<T, CliError> {
         tokio::time::timeout(TIMEOUT, request).await.unwrap_or_else(|_| {
             let reason = format!("no response within {} s", TIMEOUT.as_secs());
-            Err(CliError::ConnectionLost { host: self.host().to_owned(), reason })
+            Err(CliError::ConnectionLost {
+                host: self.host().to_owned(),
+                reason,
+            })
         })
     }
 
@@ -89,7 +95,8 @@ impl HttpClient {
     /// Sends a POST request with a JSON body and returns the binary response. Fails if the response is truncated.
     pub async fn post_for_bytes(&self, path: &str, body: &impl serde::Serialize) -> Result<Bytes, CliError> {
         let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(&error))?;
-        self.collect(self.send_with_login(path, body.into(), None).await?).await
+        self.collect(self.send_with_login(path, body.into(), None).await?)
+            .await
     }
 
     /// Sends a POST request with an empty body and optional registry credentials, and returns the response as a stream
@@ -108,13 +115,21 @@ impl HttpClient {
         let login = login.map(Login::to_header);
         let login = login.as_ref().map(|login| (mesh_login::HEADER, login.as_str()));
         let headers: Vec<_> = [JSON].into_iter().chain(login).collect();
-        self.check_status(self.request_with(Method::POST, path, Full::new(body), &headers).await?).await
+        self.check_status(
+            self.request_with(Method::POST, path, Full::new(body), &headers)
+                .await?,
+        )
+        .await
     }
 
     /// Sends a GET request and returns the response as a stream of Docker's multiplexed stdout and stderr frames.
     pub async fn frames(&self, path: &str) -> Result<Frames, CliError> {
         let response = self.request(Method::GET, path).await?;
-        Ok(Frames { http: self.clone(), body: response.into_body(), decoder: Decoder::default() })
+        Ok(Frames {
+            http: self.clone(),
+            body: response.into_body(),
+            decoder: Decoder::default(),
+        })
     }
 
     /// Sends a POST request with a JSON body and upgrades the connection to a raw stream, as `exec` requires. Fails
@@ -132,11 +147,15 @@ impl HttpClient {
 
     async fn upgrade_with(&self, path: &str, body: Bytes) -> Result<Upgraded, CliError> {
         let headers = [JSON, ("connection", "Upgrade"), ("upgrade", "tcp")];
-        let response = self.request_with(Method::POST, path, Full::new(body), &headers).await?;
+        let response = self
+            .request_with(Method::POST, path, Full::new(body), &headers)
+            .await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(self.error_response(response).await);
         }
-        hyper::upgrade::on(response).await.map_err(|error| self.connection_lost(&error))
+        hyper::upgrade::on(response)
+            .await
+            .map_err(|error| self.connection_lost(&error))
     }
 
     /// Sends a GET request and returns the response as a stream of JSON lines.
@@ -148,7 +167,10 @@ impl HttpClient {
     /// Sends a HEAD request and returns the value of `header`, or an empty string if the response lacks it.
     pub async fn head(&self, path: &str, header: &str) -> Result<String, CliError> {
         let response = self.request(Method::HEAD, path).await?;
-        let value = response.headers().get(header).and_then(|value| value.to_str().ok());
+        let value = response
+            .headers()
+            .get(header)
+            .and_then(|value| value.to_str().ok());
         Ok(value.unwrap_or_default().to_owned())
     }
 
@@ -160,7 +182,11 @@ impl HttpClient {
         path: &str,
         archive: Source,
     ) -> Result<T, CliError> {
-        self.decode_or_empty(&self.collect(self.send_archive(method, path, archive).await?).await?)
+        self.decode_or_empty(
+            &self
+                .collect(self.send_archive(method, path, archive).await?)
+                .await?,
+        )
     }
 
     /// Posts an archive of images or of a root file system, and returns the progress messages of the response. Fails if
@@ -170,7 +196,11 @@ impl HttpClient {
         let mut steps = Vec::new();
         while let Some(step) = lines.next::<Progress>().await? {
             if !step.error.is_empty() {
-                return Err(CliError::Daemon { status: 500, code: None, message: step.error });
+                return Err(CliError::Daemon {
+                    status: 500,
+                    code: None,
+                    message: step.error,
+                });
             }
             steps.push(step);
         }
@@ -178,7 +208,11 @@ impl HttpClient {
     }
 
     fn lines(&self, response: Response<Incoming>) -> JsonLines {
-        JsonLines { http: self.clone(), body: response.into_body(), buffer: Vec::new() }
+        JsonLines {
+            http: self.clone(),
+            body: response.into_body(),
+            buffer: Vec::new(),
+        }
     }
 
     async fn send_archive(
@@ -188,7 +222,9 @@ impl HttpClient {
         archive: Source,
     ) -> Result<Response<Incoming>, CliError> {
         let (body, mut failure) = archive.into_body();
-        let response = self.request_with(method, path, body, &[("content-type", "application/x-tar")]).await;
+        let response = self
+            .request_with(method, path, body, &[("content-type", "application/x-tar")])
+            .await;
         // If reading the archive failed, report that error instead of the request error that it caused.
         if let Ok(error) = failure.try_recv() {
             return Err(error);
@@ -225,11 +261,19 @@ impl HttpClient {
 
     /// Sends a request without a body. Fails unless the response has a success status.
     async fn request(&self, method: Method, path: &str) -> Result<Response<Incoming>, CliError> {
-        self.check_status(self.request_with(method, path, Full::new(Bytes::new()), &[JSON]).await?).await
+        self.check_status(
+            self.request_with(method, path, Full::new(Bytes::new()), &[JSON])
+                .await?,
+        )
+        .await
     }
 
     async fn check_status(&self, response: Response<Incoming>) -> Result<Response<Incoming>, CliError> {
-        if response.status().is_success() { Ok(response) } else { Err(self.error_response(response).await) }
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(self.error_response(response).await)
+        }
     }
 
     async fn request_with<B>(
@@ -243,7 +287,10 @@ impl HttpClient {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let request = Request::builder().method(method).uri(path).header("host", "meshd");
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "meshd");
         let request = headers
             .iter()
             .fold(request, |request, (name, value)| request.header(*name, *value))
@@ -253,8 +300,10 @@ impl HttpClient {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let response =
-            connection.send_request(request).await.map_err(|error| self.connection_lost(&error))?;
+        let response = connection
+            .send_request(request)
+            .await
+            .map_err(|error| self.connection_lost(&error))?;
         if self.endpoint.is_remote() {
             self.connections.put(connection);
         }
@@ -280,16 +329,29 @@ impl HttpClient {
         let unreachable = |error: hyper::Error| {
             let cause =
                 std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-            CliError::Unreachable { host: self.host().to_owned(), reason: io::Error::other(cause) }
+            CliError::Unreachable {
+                host: self.host().to_owned(),
+                reason: io::Error::other(cause),
+            }
         };
-        let ping = Request::get("/_ping").header("host", "meshd").body(RequestBody::default());
-        let response = connection.send_request(ping.map_err(|error| self.connection_lost(&error))?).await;
-        self.collect(self.check_status(response.map_err(unreachable)?).await?).await?;
+        let ping = Request::get("/_ping")
+            .header("host", "meshd")
+            .body(RequestBody::default());
+        let response = connection
+            .send_request(ping.map_err(|error| self.connection_lost(&error))?)
+            .await;
+        self.collect(self.check_status(response.map_err(unreachable)?).await?)
+            .await?;
         connection.ready().await.map_err(unreachable)
     }
 
     async fn collect(&self, response: Response<Incoming>) -> Result<Bytes, CliError> {
-        Ok(response.into_body().collect().await.map_err(|error| self.connection_lost(&error))?.to_bytes())
+        Ok(response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|error| self.connection_lost(&error))?
+            .to_bytes())
     }
 
     async fn error_response(&self, response: Response<Incoming>) -> CliError {
@@ -297,37 +359,45 @@ impl HttpClient {
         match self.collect(response).await {
             Ok(bytes) => {
                 let ErrorResponse { message, code } = decode(&bytes).unwrap_or_default();
-                let message = if message.is_empty() { format!("HTTP status {status}") } else { message };
-                CliError::Daemon { status, code, message }
+                let message = if message.is_empty() {
+                    format!("HTTP status {status}")
+                } else {
+                    message
+                };
+                CliError::Daemon {
+                    status,
+                    code,
+                    message,
+                }
             }
             Err(error) => error,
         }
     }
 
+    /// Decodes a JSON response by Go's rules, because meshd forwards responses of a Docker Engine, which writes `null`
+    /// for empty lists and maps. The limit on the values of a request does not apply, because lists can be long.
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, CliError> {
-        // Try plain `serde_json` deserialization first, because it is faster. If that fails, for example on a `null`
-        // field, fall back to the more lenient `decode` function.
-        serde_json::from_slice(bytes)
-            .or_else(|_| decode(bytes))
-            .map_err(|error| self.invalid_response(&error))
+        decode_up_to(bytes, usize::MAX).map_err(|error| self.invalid_response(&error))
     }
 
     /// Decodes a JSON response, treating an empty body as an empty object.
     fn decode_or_empty<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, CliError> {
-        if bytes.is_empty() {
-            return decode_value(serde_json::Value::Object(serde_json::Map::new()))
-                .map_err(|error| self.invalid_response(&error));
-        }
-        self.decode(bytes)
+        self.decode(if bytes.is_empty() { b"{}" } else { bytes })
     }
 
     fn connection_lost(&self, error: &dyn std::error::Error) -> CliError {
-        CliError::ConnectionLost { host: self.host().to_owned(), reason: error.to_string() }
+        CliError::ConnectionLost {
+            host: self.host().to_owned(),
+            reason: error.to_string(),
+        }
     }
 
     /// Wraps a decoding error in [`CliError::InvalidResponse`].
     pub fn invalid_response(&self, error: &dyn std::error::Error) -> CliError {
-        CliError::InvalidResponse { host: self.host().to_owned(), reason: error.to_string() }
+        CliError::InvalidResponse {
+            host: self.host().to_owned(),
+            reason: error.to_string(),
+        }
     }
 }
 
@@ -342,7 +412,10 @@ impl Frames {
     /// Returns the kind and payload of the next frame, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<(FrameKind, Vec<u8>)>, CliError> {
         loop {
-            let frame = self.decoder.next_frame().map_err(|error| self.http.invalid_response(&error))?;
+            let frame = self
+                .decoder
+                .next_frame()
+                .map_err(|error| self.http.invalid_response(&error))?;
             if frame.is_some() {
                 return Ok(frame);
             }
@@ -383,5 +456,24 @@ impl JsonLines {
                 None => self.buffer.push(b'\n'),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_api::decode::VALUES_MAX;
+    use mesh_api::engine::volume::Volume;
+
+    use super::*;
+
+    #[test]
+    fn long_response_with_null_fields_is_decoded() {
+        let http = HttpClient::new(Endpoint::new("unix:///nonexistent.sock", None).unwrap());
+        let text = format!(
+            "[{}]",
+            vec![r#"{"Name":"data","Labels":null}"#; VALUES_MAX].join(",")
+        );
+        let volumes: Vec<Volume> = http.decode(text.as_bytes()).unwrap();
+        assert_eq!(volumes.len(), VALUES_MAX);
     }
 }

@@ -2,6 +2,7 @@
 //! Progress, warnings and errors go to standard error.
 
 pub mod byte_counter;
+mod colours;
 pub mod file;
 pub mod list;
 pub mod natural_order;
@@ -24,6 +25,8 @@ pub struct Output {
     pub interactive: bool,
     /// Whether standard output is a terminal, which would execute the control characters in a text.
     is_terminal: bool,
+    /// Whether standard error is a terminal.
+    is_error_terminal: bool,
     /// Maximum number of characters in a line of a default table.
     width: usize,
     notes: VecDeque<String>,
@@ -39,6 +42,7 @@ impl Output {
             err: Box::new(io::stderr()),
             interactive: io::stdout().is_terminal() && io::stderr().is_terminal(),
             is_terminal: io::stdout().is_terminal(),
+            is_error_terminal: io::stderr().is_terminal(),
             width: columns.unwrap_or(0).max(table::WIDTH),
             notes: VecDeque::new(),
         }
@@ -52,6 +56,7 @@ impl Output {
             err: Box::new(err),
             interactive: false,
             is_terminal: false,
+            is_error_terminal: false,
             width: table::WIDTH,
             notes: VecDeque::new(),
         }
@@ -87,6 +92,23 @@ impl Output {
         self.err.flush()
     }
 
+    /// Writes a line of a task's log to standard output, or to standard error if `is_error` is set. A terminal receives
+    /// no control sequences other than colours.
+    pub fn log(&mut self, line: &[u8], is_error: bool) -> io::Result<()> {
+        let is_terminal = if is_error {
+            self.is_error_terminal
+        } else {
+            self.is_terminal
+        };
+        let filtered = is_terminal.then(|| colours::only_colours(line));
+        let line = filtered.as_ref().map_or(line, String::as_bytes);
+        if is_error {
+            self.error_bytes(line)
+        } else {
+            self.bytes(line)
+        }
+    }
+
     /// Writes a progress message, warning or error as a line to standard error, [`without_escapes`].
     pub fn note(&mut self, text: &str) {
         // Ignore write errors, so that a closed standard error does not abort the command.
@@ -120,7 +142,10 @@ impl Output {
 /// Replaces the control characters other than newline and tab with spaces. Names and errors can come from a task or
 /// another node, which must not be able to send escape sequences to the user's terminal.
 fn without_escapes(text: &str) -> String {
-    text.replace(|character: char| character.is_control() && !matches!(character, '\n' | '\t'), " ")
+    text.replace(
+        |character: char| character.is_control() && !matches!(character, '\n' | '\t'),
+        " ",
+    )
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 /// Parses `--security-opt` into a container label and its value. A seccomp profile is read from its file.
 pub fn security_opt(text: &str) -> Result<(String, String), container_labels::SecurityOptError> {
     container_labels::security_opt(text, |path| {
-        std::fs::read_to_string(path).map_err(|error| ReadError::Io { path: path.into(), error })
+        mesh_text::read_file(path).map_err(|error| ReadError::Io {
+            path: path.into(),
+            error,
+        })
     })
 }

@@ -15,8 +15,14 @@ use crate::output::Output;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The phrases with which messages report a missing object.
-const MISSING: [&str; 6] =
-    ["no such", "not found", "is not a service", "neither a service", "no reachable node", "has no volume"];
+const MISSING: [&str; 6] = [
+    "no such",
+    "not found",
+    "is not a service",
+    "neither a service",
+    "no reachable node",
+    "has no volume",
+];
 
 /// The API path of each list of objects, and the words with which messages refer to those objects.
 const LISTS: [(&str, &[&str]); 5] = [
@@ -31,8 +37,10 @@ const LISTS: [(&str, &[&str]); 5] = [
 pub async fn stack_names(command_line: &str, client: &Client, output: &mut Output) {
     let (messages, mut found) = (output.take_notes(), BTreeSet::new());
     for (path, nouns) in LISTS {
-        let names: Vec<_> =
-            messages.iter().flat_map(|message| missing_names(message, nouns, command_line)).collect();
+        let names: Vec<_> = messages
+            .iter()
+            .flat_map(|message| missing_names(message, nouns, command_line))
+            .collect();
         if !names.is_empty()
             && let Ok(Ok(list)) = tokio::time::timeout(LOOKUP_TIMEOUT, client.http().get::<Value>(path)).await
             && let Some(objects) = list.get("Volumes").unwrap_or(&list).as_array()
@@ -49,7 +57,8 @@ pub async fn stack_names(command_line: &str, client: &Client, output: &mut Outpu
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|it: char| !it.is_alphanumeric() && !"_-.".contains(it)).filter(|word| !word.is_empty())
+    text.split(|it: char| !it.is_alphanumeric() && !"_-.".contains(it))
+        .filter(|word| !word.is_empty())
 }
 
 /// Returns the words of `command_line` that `message` repeats, if the message reports one of `nouns` as missing.
@@ -68,8 +77,10 @@ fn missing_names<'a>(message: &str, nouns: &[&str], command_line: &'a str) -> Ve
 
 /// Returns `name` with the prefix of each stack that has such an object. `name` may have a suffix, as in `web.1`.
 fn full_names(name: &str, objects: &[Value]) -> Vec<String> {
-    let is_meant =
-        |short: &str| name.strip_prefix(short).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+    let is_meant = |short: &str| {
+        name.strip_prefix(short)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
     let mut names = BTreeSet::new();
     for spec in objects.iter().map(|object| object.get("Spec").unwrap_or(object)) {
         let full = spec["Name"].as_str().unwrap_or_default();
@@ -105,8 +116,14 @@ mod tests {
 
     #[test]
     fn every_stack_with_the_name_is_suggested() {
-        let objects = [("a_web", "a"), ("b_c_web", "b_c"), ("a_old_web", "a"), ("a_db", "a"), ("db", "")]
-            .map(|(name, stack)| json!({"Spec": {"Name": name, "Labels": {NAMESPACE_LABEL: stack}}}));
+        let objects = [
+            ("a_web", "a"),
+            ("b_c_web", "b_c"),
+            ("a_old_web", "a"),
+            ("a_db", "a"),
+            ("db", ""),
+        ]
+        .map(|(name, stack)| json!({"Spec": {"Name": name, "Labels": {NAMESPACE_LABEL: stack}}}));
         assert_eq!(full_names("web.1", &objects), ["a_web.1", "b_c_web.1"]);
         assert!(full_names("website", &objects).is_empty() && full_names("db", &objects).is_empty());
     }

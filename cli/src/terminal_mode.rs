@@ -46,9 +46,16 @@ impl TerminalMode {
         let mut mode = tcgetattr(TERMINAL)?;
         ORIGINAL.get_or_init(|| mode.clone());
         let guard = Self {
-            handled: TERMINATION_SIGNALS.into_iter().filter(|&number| has_default_action(number)).collect(),
+            handled: TERMINATION_SIGNALS
+                .into_iter()
+                .filter(|&number| has_default_action(number))
+                .collect(),
         };
-        let action = SigAction::new(SigHandler::Handler(restore_and_raise), SaFlags::empty(), SigSet::all());
+        let action = SigAction::new(
+            SigHandler::Handler(restore_and_raise),
+            SaFlags::empty(),
+            SigSet::all(),
+        );
         for &number in &guard.handled {
             // SAFETY: the handler is async-signal-safe. It only reads an initialized static and makes system calls.
             unsafe { sigaction(number, &action) }?;

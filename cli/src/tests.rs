@@ -16,9 +16,10 @@ mod swarm;
 mod templates;
 
 use std::io::Write;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mesh_api::engine::is_empty_value;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::error::CliError;
@@ -30,13 +31,13 @@ pub struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl SharedBuffer {
     pub fn text(&self) -> String {
-        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(self.0.lock().clone()).unwrap()
     }
 }
 
 impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -58,13 +59,20 @@ pub fn captured(action: impl FnOnce(&mut Output) -> Result<(), CliError>) -> Str
 /// Recursively removes fields with empty values, which the API treats as missing. Keeps `Global` and `GlobalJob`,
 /// because these empty objects select a service mode.
 pub fn without_empty_fields(value: Value) -> Value {
-    let is_empty =
-        |value: &Value| value.as_object().map_or_else(|| is_empty_value(value), serde_json::Map::is_empty);
+    let is_empty = |value: &Value| {
+        value
+            .as_object()
+            .map_or_else(|| is_empty_value(value), serde_json::Map::is_empty)
+    };
     match value {
         Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(key, value)| (key, without_empty_fields(value)));
+            let fields = fields
+                .into_iter()
+                .map(|(key, value)| (key, without_empty_fields(value)));
             Value::Object(
-                fields.filter(|(key, value)| key.starts_with("Global") || !is_empty(value)).collect(),
+                fields
+                    .filter(|(key, value)| key.starts_with("Global") || !is_empty(value))
+                    .collect(),
             )
         }
         Value::Array(items) => Value::Array(items.into_iter().map(without_empty_fields).collect()),

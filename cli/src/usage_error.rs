@@ -27,7 +27,8 @@ fn join_lines(paragraph: &str) -> String {
 /// Extracts the command, such as `meshctl service create`, from a usage line that also lists options and arguments.
 fn command(usage: &str) -> String {
     let plain = |word: &&str| {
-        word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-' && !word.starts_with('-'))
+        word.bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'-' && !word.starts_with('-'))
     };
     usage.split(' ').take_while(plain).collect::<Vec<_>>().join(" ")
 }

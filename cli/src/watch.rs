@@ -69,7 +69,10 @@ async fn watch_once<E: DeserializeOwned, T>(
 /// Returns how long to keep retrying after `error`, or `None` if the error is permanent.
 fn retry_limit(error: &CliError) -> Option<Duration> {
     match error {
-        CliError::Daemon { code: Some(ErrorCode::NoCluster | ErrorCode::NotManager), .. } => None,
+        CliError::Daemon {
+            code: Some(ErrorCode::NoCluster | ErrorCode::NotManager),
+            ..
+        } => None,
         CliError::Daemon { status: 503, .. } | CliError::ConnectionLost { .. } => Some(NO_LEADER_LIMIT),
         CliError::Unreachable { .. } => Some(NO_DAEMON_LIMIT),
         _ => None,
@@ -82,8 +85,15 @@ mod tests {
 
     #[test]
     fn watch_request_is_retried_only_after_temporary_error() {
-        let daemon = |status, code| CliError::Daemon { status, code: Some(code), message: String::new() };
-        assert_eq!(retry_limit(&daemon(503, ErrorCode::NoLeader)), Some(NO_LEADER_LIMIT));
+        let daemon = |status, code| CliError::Daemon {
+            status,
+            code: Some(code),
+            message: String::new(),
+        };
+        assert_eq!(
+            retry_limit(&daemon(503, ErrorCode::NoLeader)),
+            Some(NO_LEADER_LIMIT)
+        );
         assert_eq!(retry_limit(&daemon(404, ErrorCode::NotFound)), None);
         assert_eq!(retry_limit(&daemon(503, ErrorCode::NotManager)), None);
         assert_eq!(retry_limit(&CliError::AlreadyReported), None);

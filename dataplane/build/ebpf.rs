@@ -11,7 +11,9 @@ const TARGET: &str = "bpfel-unknown-none";
 /// Returns the error message for a missing tool. It gives the full path of the setup script, because `cargo install`
 /// keeps the sources in a directory that the user does not know.
 fn missing(tool: &str) -> String {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .unwrap_or(Path::new("."));
     format!(
         "the eBPF programs need {tool}. On Debian, run {}/.ci/setup. Elsewhere, run `rustup toolchain install nightly \
          --component rust-src`, and put bpf-linker on PATH (https://github.com/aya-rs/bpf-linker#installation)",
@@ -28,13 +30,26 @@ pub fn compile(programs: &Path, target_dir: &Path) -> Result<PathBuf, String> {
     let mut cargo = cargo(&tool_cache(variable))?;
     cargo
         .current_dir(programs)
-        .args(["build", "--release", "--locked", "--quiet", "--target", TARGET, "--target-dir"])
+        .args([
+            "build",
+            "--release",
+            "--locked",
+            "--quiet",
+            "--target",
+            TARGET,
+            "--target-dir",
+        ])
         .arg(target_dir)
         .env("CARGO_ENCODED_RUSTFLAGS", rustflags(&linker))
         .stdin(Stdio::null());
-    let output = cargo.output().map_err(|error| format!("cannot run cargo for eBPF: {error}"))?;
+    let output = cargo
+        .output()
+        .map_err(|error| format!("cannot run cargo for eBPF: {error}"))?;
     if !output.status.success() {
-        return Err(format!("cannot build the eBPF programs:\n{}", String::from_utf8_lossy(&output.stderr)));
+        return Err(format!(
+            "cannot build the eBPF programs:\n{}",
+            String::from_utf8_lossy(&output.stderr)
+        ));
     }
     Ok(target_dir.join(TARGET).join("release/mesh"))
 }
@@ -77,16 +92,27 @@ fn cargo(cache: &Path) -> Result<Command, String> {
 /// Returns `false` for `CARGO_HOME`, `RUSTUP_HOME` and cargo's registry and network settings, which the eBPF build
 /// needs too.
 fn is_host_build_variable(name: &str) -> bool {
-    const KEPT: [&str; 5] = ["CARGO_HOME", "CARGO_NET_", "CARGO_HTTP_", "CARGO_REGISTR", "RUSTUP_HOME"];
+    const KEPT: [&str; 5] = [
+        "CARGO_HOME",
+        "CARGO_NET_",
+        "CARGO_HTTP_",
+        "CARGO_REGISTR",
+        "RUSTUP_HOME",
+    ];
     (name.starts_with("CARGO") || name.starts_with("RUST")) && !KEPT.iter().any(|kept| name.starts_with(kept))
 }
 
 /// Returns whether rustup has a nightly toolchain with rust-src, from which cargo builds `core`.
 fn has_nightly() -> bool {
-    let output = Command::new("rustup").args(["run", "nightly", "rustc", "--print", "sysroot"]).output();
+    let output = Command::new("rustup")
+        .args(["run", "nightly", "rustc", "--print", "sysroot"])
+        .output();
     output.is_ok_and(|output| {
         let sysroot = String::from_utf8_lossy(&output.stdout);
-        output.status.success() && Path::new(sysroot.trim()).join("lib/rustlib/src/rust/library").is_dir()
+        output.status.success()
+            && Path::new(sysroot.trim())
+                .join("lib/rustlib/src/rust/library")
+                .is_dir()
     })
 }
 

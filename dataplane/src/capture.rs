@@ -56,7 +56,14 @@ impl Capture {
     /// called in a tokio runtime.
     pub fn open(netns: &Netns, port: Option<u16>) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let open = || socket(AddressFamily::Packet, SockType::Datagram, flags, SockProtocol::EthAll);
+        let open = || {
+            socket(
+                AddressFamily::Packet,
+                SockType::Datagram,
+                flags,
+                SockProtocol::EthAll,
+            )
+        };
         let socket = netns.run(open).map_err(io::Error::other)??;
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)?;
         setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
@@ -68,7 +75,10 @@ impl Capture {
             while recv(socket.as_raw_fd(), &mut [0], MsgFlags::empty()).is_ok() {}
             SockRef::from(&socket).attach_filter(&port_filter(port.into()))?;
         }
-        Ok(Self { socket: sys::watch_socket(socket)?, buffer: vec![0; SNAP_LENGTH] })
+        Ok(Self {
+            socket: sys::watch_socket(socket)?,
+            buffer: vec![0; SNAP_LENGTH],
+        })
     }
 
     /// Waits for the next packet. This method is cancel safe.
@@ -85,16 +95,24 @@ impl Capture {
 /// Reads one packet. Returns `None` for an outgoing loopback packet, which is captured again as an incoming packet.
 fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Option<CapturedPacket>> {
     let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(TimeSpec, u32));
-    let message =
-        recvmsg::<LinkAddr>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_TRUNC)?;
+    let message = recvmsg::<LinkAddr>(
+        socket.as_raw_fd(),
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::MSG_TRUNC,
+    )?;
     let link = message.address.ok_or(io::ErrorKind::InvalidData)?;
     let outgoing = link.pkttype() == PACKET_OUTGOING;
     if outgoing && link.hatype() == ARPHRD_LOOPBACK {
         return Ok(None);
     }
     let ether_type = u16::from_be(link.protocol());
-    let mut packet =
-        CapturedPacket { outgoing, ether_type, length: message.bytes, ..CapturedPacket::default() };
+    let mut packet = CapturedPacket {
+        outgoing,
+        ether_type,
+        length: message.bytes,
+        ..CapturedPacket::default()
+    };
     for cmsg in message.cmsgs()? {
         match cmsg {
             ControlMessageOwned::ScmTimestampns(time) => packet.time = time.into(),

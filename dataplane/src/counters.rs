@@ -37,7 +37,9 @@ impl Counters {
     /// Returns the number of flow event records that the eBPF programs could not send to the daemon because the ring
     /// buffer was full.
     pub fn records_lost(&self) -> u64 {
-        self.paths.get(Path::RecordLost.name()).map_or(0, |traffic| traffic.packets)
+        self.paths
+            .get(Path::RecordLost.name())
+            .map_or(0, |traffic| traffic.packets)
     }
 }
 
@@ -46,7 +48,9 @@ pub(crate) fn read_counters(pins: &Pins) -> Result<Counters, BpfMapError> {
     let mut counters = Counters::default();
     let paths: PerCpuArray<_, Count> = pins.open(map::COUNTERS)?;
     for path in Path::ALL {
-        let values = paths.get(&(*path as u32), 0).map_err(BpfMapError::new("read", map::COUNTERS))?;
+        let values = paths
+            .get(&(*path as u32), 0)
+            .map_err(BpfMapError::new("read", map::COUNTERS))?;
         let sum = values.iter().fold(Traffic::default(), |sum, count| Traffic {
             packets: sum.packets.wrapping_add(count.packets),
             bytes: sum.bytes.wrapping_add(count.bytes),
@@ -55,7 +59,9 @@ pub(crate) fn read_counters(pins: &Pins) -> Result<Counters, BpfMapError> {
     }
     let drops: PerCpuArray<_, u64> = pins.open(map::DROPS)?;
     for reason in DropReason::ALL {
-        let values = drops.get(&(*reason as u32), 0).map_err(BpfMapError::new("read", map::DROPS))?;
+        let values = drops
+            .get(&(*reason as u32), 0)
+            .map_err(BpfMapError::new("read", map::DROPS))?;
         let sum = values.iter().fold(0_u64, |sum, count| sum.wrapping_add(*count));
         counters.drops.insert(reason.name(), sum);
     }

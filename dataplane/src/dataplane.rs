@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
 use mesh_abi::Be32;
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
+use mesh_abi::probe::WithdrawalReport;
 use mesh_abi::proxy::PROXY_ENDPOINT;
 use mesh_policy::Label;
 use mesh_process::essential;
@@ -19,7 +21,7 @@ use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::bpf::maps::Hash;
-use crate::bpf::pins::{FlowCapacity, Pins};
+use crate::bpf::pins::{BpfMapError, FlowCapacity, Pins};
 use crate::bpf::takeover::take_over;
 use crate::bpf::verified::VerifiedPrograms;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
@@ -40,7 +42,7 @@ use crate::netlink::settings::SettingChanges;
 use crate::netns::Netns;
 use crate::paths::{PathStatuses, Paths};
 use crate::policy::{self, Connection, PolicyCount, Verdict};
-use crate::probes::{ProbeResults, Probes};
+use crate::probes::{ProbeResults, Probes, Withdrawals};
 use crate::reconciler::{Applied, Reconciler, Report};
 use crate::steering::{self, ProxyAliases};
 use crate::vips::{self, VipView};
@@ -90,7 +92,8 @@ impl Config {
     }
 
     pub(crate) fn capacity(&self) -> FlowCapacity {
-        self.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()))
+        self.flow_capacity
+            .unwrap_or_else(|| FlowCapacity::of_memory(host::memory()))
     }
 }
 
@@ -122,6 +125,7 @@ pub struct Dataplane {
     records: Records,
     collector: Collector,
     probes: Probes,
+    withdrawals: Mutex<Array<MapData, WithdrawalReport>>,
     paths: Arc<Paths>,
     _reorderer: Reorderer,
     map_ids: BTreeSet<u32>,
@@ -160,10 +164,16 @@ impl Dataplane {
         let (mut programs, maps, attached) = loaded.map_err(background("the BPF program loader"))??;
         let reorderer =
             Reorderer::start(&mut programs, &netns).map_err(background("the fragment reordering thread"))?;
-        let verdict_program = programs.load_unattached(mesh_abi::program::POLICY_VERDICT)?.try_clone();
-        let verdict_program =
-            (verdict_program.map_err(background("the policy query program"))?, netns.clone());
-        let expiry_program = programs.load_unattached(mesh_abi::program::EXPIRE_FLOWS)?.try_clone();
+        let verdict_program = programs
+            .load_unattached(mesh_abi::program::POLICY_VERDICT)?
+            .try_clone();
+        let verdict_program = (
+            verdict_program.map_err(background("the policy query program"))?,
+            netns.clone(),
+        );
+        let expiry_program = programs
+            .load_unattached(mesh_abi::program::EXPIRE_FLOWS)?
+            .try_clone();
         let expiry_program = expiry_program.map_err(background("the flow expiry program"))?;
         edges::set_enabled(&pins, config.traffic_metrics)?;
         let map_ids = programs.map_ids();
@@ -171,8 +181,10 @@ impl Dataplane {
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));
         let proxy_aliases = reconciler.steering.aliases.subscribe();
         let reconciler = Arc::new(Mutex::new(reconciler));
-        let (ring, endpoints) =
-            (pins.open(mesh_abi::map::FLOW_RECORDS)?, Hash::open(&pins, mesh_abi::map::ENDPOINTS)?);
+        let (ring, endpoints) = (
+            pins.open(mesh_abi::map::FLOW_RECORDS)?,
+            Hash::open(&pins, mesh_abi::map::ENDPOINTS)?,
+        );
         let (records, reader) =
             Records::start(ring, endpoints, applied.clone()).map_err(background("the flow record reader"))?;
         let mut tasks = vec![reader];
@@ -197,6 +209,7 @@ impl Dataplane {
         let collector = Collector::start(&pins, expiry_program, applied.clone())
             .map_err(background("the conntrack garbage collector"))?;
         let probes = Probes::start(&netns, &pins, applied.clone())?;
+        let withdrawals = Mutex::new(pins.open(mesh_abi::map::WITHDRAWALS)?);
         let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()).await);
         tasks.extend(
             config
@@ -213,6 +226,7 @@ impl Dataplane {
             records,
             collector,
             probes,
+            withdrawals,
             paths,
             _reorderer: reorderer,
             map_ids,
@@ -283,7 +297,9 @@ impl Dataplane {
         // Run the check in its own task, so that it completes even if the caller is cancelled. The check can
         // temporarily change the NIC's checksum offload and must not be interrupted before it restores the setting.
         let paths = Arc::clone(&self.paths);
-        tokio::spawn(async move { paths.check(paths.peers()).await }).await.ok()?
+        tokio::spawn(async move { paths.check(paths.peers()).await })
+            .await
+            .ok()?
     }
 
     /// Restores the sysctls, the route and the routing rule that the dataplane needs on the host. Returns an error for
@@ -298,6 +314,13 @@ impl Dataplane {
         self.probes.results.clone()
     }
 
+    /// Sets the endpoints that this node reports as withdrawn in its replies to probes, even after meshd has stopped.
+    /// Call this before the first [`Dataplane::apply`] after a boot, with which the node begins to reply.
+    pub async fn withdraw(&self, withdrawals: &Withdrawals) -> Result<(), DataplaneError> {
+        let written = self.withdrawals.lock().await.set(0, withdrawals.to_report(), 0);
+        Ok(written.map_err(BpfMapError::new("write", mesh_abi::map::WITHDRAWALS))?)
+    }
+
     /// Returns the last applied state, or `None` before the first call to [`Dataplane::apply`].
     pub fn applied_state(&self) -> Option<Arc<DesiredState>> {
         self.applied.borrow().state.clone()
@@ -305,7 +328,12 @@ impl Dataplane {
 
     /// Returns the VIPs and published ports of the last applied state, with their backends.
     pub fn vips(&self) -> Vec<VipView> {
-        self.applied.borrow().state.as_deref().map(vips::vips).unwrap_or_default()
+        self.applied
+            .borrow()
+            .state
+            .as_deref()
+            .map(vips::vips)
+            .unwrap_or_default()
     }
 
     /// Subscribes to future flow records. A record is emitted when a flow opens, closes or is dropped.
@@ -320,8 +348,13 @@ impl Dataplane {
         query: &HistoryQuery,
         wanted: impl Fn(&FlowRecord) -> bool,
     ) -> Result<(Vec<FlowRecord>, Vec<HistoryGap>), DataplaneError> {
-        let history = self.records.history().ok_or_else(|| io::Error::other("it has stopped"));
-        Ok(history.map_err(background("the flow record reader"))?.find(query, wanted))
+        let history = self
+            .records
+            .history()
+            .ok_or_else(|| io::Error::other("it has stopped"));
+        Ok(history
+            .map_err(background("the flow record reader"))?
+            .find(query, wanted))
     }
 
     /// Returns up to `limit` tracked flows for which `wanted` returns `true`, open flows first. Blocks the calling
@@ -341,9 +374,18 @@ impl Dataplane {
         limit: usize,
         wanted: impl Fn(&LiveFlow) -> bool,
     ) -> Result<Vec<LiveFlow>, DataplaneError> {
-        let (applied, mut sockets) = (self.applied.borrow().clone(), TaskSockets::new(self.applied.clone()));
+        let (applied, mut sockets) = (
+            self.applied.borrow().clone(),
+            TaskSockets::new(self.applied.clone()),
+        );
         sockets.begin();
-        Ok(flow::live_flows(&self.pins, &applied, limit, Some(sockets), wanted)?)
+        Ok(flow::live_flows(
+            &self.pins,
+            &applied,
+            limit,
+            Some(sockets),
+            wanted,
+        )?)
     }
 
     /// Returns up to `limit` established connections from local tasks to proxied ports that bypass the request proxy.
@@ -354,7 +396,9 @@ impl Dataplane {
             return Ok(Vec::new());
         }
         self.flows_where(limit, |LiveFlow { path, state, .. }| {
-            let (Some(vni), SocketAddr::V4(vip)) = (path.network, path.frontend) else { return false };
+            let (Some(vni), SocketAddr::V4(vip)) = (path.network, path.frontend) else {
+                return false;
+            };
             (path.protocol, *state) == (FlowProtocol::Tcp, FlowState::Established)
                 && path.endpoint != PROXY_ENDPOINT
                 && path.caller_task.is_some()
@@ -376,12 +420,18 @@ impl Dataplane {
         let counted = spawn_blocking(move || read_counters(&pins)).await;
         let counted = counted.map_err(background("the counter reader"))??;
         let healed = self.healed.load(Ordering::Relaxed);
-        Ok(Counters { healed, flows_expired: self.collector.collected(), ..counted })
+        Ok(Counters {
+            healed,
+            flows_expired: self.collector.collected(),
+            ..counted
+        })
     }
 
     /// Returns the counters of the network policies that this node enforces.
     pub fn policy_counts(&self) -> Result<Vec<PolicyCount>, DataplaneError> {
-        let Some(state) = self.applied.borrow().state.clone() else { return Ok(Vec::new()) };
+        let Some(state) = self.applied.borrow().state.clone() else {
+            return Ok(Vec::new());
+        };
         Ok(policy::counts(&self.pins, &state)?)
     }
 
@@ -391,14 +441,20 @@ impl Dataplane {
         let state = self.applied.borrow().state.clone();
         let state = state.ok_or_else(|| io::Error::other("the node has not configured its network yet"))?;
         let (program, netns) = &self.verdict_program;
-        netns.run(|| policy::verdicts(program, &state, connection)).map_err(io::Error::other)?
+        netns
+            .run(|| policy::verdicts(program, &state, connection))
+            .map_err(io::Error::other)?
     }
 
     /// Returns the ID of the endpoint that is `eth0` in the network namespace at the path `netns`.
     pub fn endpoint_in(&self, netns: &Path) -> Option<EndpointId> {
         let state = self.applied.borrow().state.clone()?;
         let is_there = |location: &Location| matches!(location, Location::Local(local) if local.netns == netns && local.dns_client.is_some());
-        state.endpoints.iter().find(|(_, endpoint)| is_there(&endpoint.location)).map(|(id, _)| *id)
+        state
+            .endpoints
+            .iter()
+            .find(|(_, endpoint)| is_there(&endpoint.location))
+            .map(|(id, _)| *id)
     }
 
     /// Returns the directory in which the BPF maps are pinned.
@@ -461,7 +517,9 @@ impl Drop for Dataplane {
 /// because published ports are served on the addresses of those interfaces.
 async fn watch_uplinks(mut events: NetEvents, reconciler: Weak<Mutex<Reconciler>>) {
     while let Some(event) = events.next().await {
-        let Some(reconciler) = reconciler.upgrade() else { return };
+        let Some(reconciler) = reconciler.upgrade() else {
+            return;
+        };
         let mut reconciler = reconciler.lock().await;
         if reconciler.affects_uplinks(&event)
             && let Err(error) = reconciler.uplinks_changed().await
@@ -481,7 +539,9 @@ async fn watch_host_settings(changes: SettingChanges, reconciler: Weak<Mutex<Rec
         if let Err(error) = changes.changed().await {
             tracing::warn!(%error, "cannot read netlink notifications about routes, rules and sysctls");
         }
-        let Some(reconciler) = reconciler.upgrade() else { return };
+        let Some(reconciler) = reconciler.upgrade() else {
+            return;
+        };
         for error in reconciler.lock().await.apply_host_settings().await {
             tracing::warn!(%error, "cannot restore a host setting");
         }
@@ -501,7 +561,9 @@ async fn resync_every(period: Duration, reconciler: Weak<Mutex<Reconciler>>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(reconciler) = reconciler.upgrade() else { return };
+        let Some(reconciler) = reconciler.upgrade() else {
+            return;
+        };
         match reconciler.lock().await.resync().await {
             Ok(report) if report.healed > 0 => {
                 tracing::warn!(healed = report.healed, steps = ?report, "repaired the dataplane after it was changed outside meshd");
@@ -513,5 +575,8 @@ async fn resync_every(period: Duration, reconciler: Weak<Mutex<Reconciler>>) {
 }
 
 fn background<E: Into<Box<dyn Error + Send + Sync>>>(what: &'static str) -> impl Fn(E) -> DataplaneError {
-    move |error| DataplaneError::Background { what, source: io::Error::other(error) }
+    move |error| DataplaneError::Background {
+        what,
+        source: io::Error::other(error),
+    }
 }

@@ -39,7 +39,12 @@ pub type EndpointId = u32;
 /// The dataplane creates the [namespace](crate::Dataplane::gateway_netns) of a local endpoint with such an ID, and
 /// ignores [`LocalEndpoint::netns`]. The service map does not count the connections that the endpoint opens.
 pub fn gateway_endpoint(address: IpAddr) -> EndpointId {
-    GATEWAY_ENDPOINTS | if let IpAddr::V4(address) = address { address.to_bits() } else { 0 }
+    GATEWAY_ENDPOINTS
+        | if let IpAddr::V4(address) = address {
+            address.to_bits()
+        } else {
+            0
+        }
 }
 
 /// First VNI of the node-local range. These VNIs do not fit in a VXLAN header, so they never leave the node.
@@ -100,13 +105,17 @@ impl DesiredState {
 
     fn local_gateway(&self) -> Option<EndpointId> {
         let mut gateways = self.endpoints.range(GATEWAY_ENDPOINTS..);
-        gateways.find(|(_, it)| matches!(it.location, Location::Local(_))).map(|(id, _)| *id)
+        gateways
+            .find(|(_, it)| matches!(it.location, Location::Local(_)))
+            .map(|(id, _)| *id)
     }
 
     /// Sets the namespace of this node's gateway endpoint, if there is one.
     pub(crate) fn set_gateway_netns(&mut self, netns: PathBuf) {
-        if let Some(Endpoint { location: Location::Local(local), .. }) =
-            self.local_gateway().and_then(|id| self.endpoints.get_mut(&id))
+        if let Some(Endpoint {
+            location: Location::Local(local),
+            ..
+        }) = self.local_gateway().and_then(|id| self.endpoints.get_mut(&id))
         {
             local.netns = netns;
         }
@@ -114,10 +123,12 @@ impl DesiredState {
 
     /// Returns the VNI, address and settings of each IPv4 endpoint on this node.
     pub(crate) fn local_endpoints(&self) -> impl Iterator<Item = (Vni, Ipv4Addr, &LocalEndpoint)> {
-        self.endpoints.values().filter_map(|endpoint| match (&endpoint.location, endpoint.address) {
-            (Location::Local(local), IpAddr::V4(address)) => Some((endpoint.vni, address, local)),
-            _ => None,
-        })
+        self.endpoints
+            .values()
+            .filter_map(|endpoint| match (&endpoint.location, endpoint.address) {
+                (Location::Local(local), IpAddr::V4(address)) => Some((endpoint.vni, address, local)),
+                _ => None,
+            })
     }
 
     /// Returns the IPv6 address of the endpoint `id`, if it is on this node and gets one.
@@ -128,14 +139,16 @@ impl DesiredState {
         };
         let network = self.networks.get(&endpoint.vni)?;
         let is_possible = !network.internal && network.mtu >= IPV6_MTU_MIN;
-        (local.accepts_ipv6 && local.default_route && is_possible).then(|| ipv6_address(seed, address))
+        (local.accepts_ipv6 && (local.default_route || local.replies.is_some()) && is_possible)
+            .then(|| ipv6_address(seed, address))
     }
 
     /// Sorts `vips`, `published` and `kept_addresses` by service name, which makes comparing two states fast.
     pub fn sort(&mut self) {
         self.vips.sort_by(|a, b| a.service.cmp(&b.service));
         self.published.sort_by(|a, b| a.service.cmp(&b.service));
-        self.guarded.sort_by(|a, b| a.policy.service.cmp(&b.policy.service));
+        self.guarded
+            .sort_by(|a, b| a.policy.service.cmp(&b.policy.service));
         self.kept_addresses.sort_by(|a, b| a.service.cmp(&b.service));
     }
 
@@ -156,11 +169,18 @@ impl DesiredState {
         }
         self.endpoints = rest.endpoints;
         extend_except_replaced(&mut self.vips, rest.vips, &old.vips, |it| &it.service);
-        extend_except_replaced(&mut self.published, rest.published, &old.published, |it| &it.service);
-        extend_except_replaced(&mut self.guarded, rest.guarded, &old.guarded, |it| &it.policy.service);
-        extend_except_replaced(&mut self.kept_addresses, rest.kept_addresses, &old.kept_addresses, |it| {
+        extend_except_replaced(&mut self.published, rest.published, &old.published, |it| {
             &it.service
         });
+        extend_except_replaced(&mut self.guarded, rest.guarded, &old.guarded, |it| {
+            &it.policy.service
+        });
+        extend_except_replaced(
+            &mut self.kept_addresses,
+            rest.kept_addresses,
+            &old.kept_addresses,
+            |it| &it.service,
+        );
         self.sort();
     }
 }
@@ -305,6 +325,10 @@ pub enum Location {
 
 /// Interface settings for an endpoint on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the flags are independent of each other"
+)]
 pub struct LocalEndpoint {
     /// Path at which the container runtime has bind-mounted the task's network namespace.
     pub netns: PathBuf,
@@ -312,6 +336,12 @@ pub struct LocalEndpoint {
     pub ifname: String,
     /// Whether the task's default route uses this interface and the network's gateway.
     pub default_route: bool,
+    /// Set if the interface carries the traffic of published ports, although another one has the default route.
+    #[serde(default)]
+    pub replies: Option<Replies>,
+    /// Whether the task is exempt from [`LocalNode::block_metadata`].
+    #[serde(default)]
+    pub may_use_metadata: bool,
     /// Source address that the node's DNS server sees on this task's queries, and by which it identifies the task. The
     /// address is in 198.18.0.0/15 and unique on the node.
     ///
@@ -320,13 +350,21 @@ pub struct LocalEndpoint {
     /// Network policy of the task's service, if it has one.
     #[serde(default)]
     pub policy: Option<Policy>,
-    /// Whether the task accepts an IPv6 address. It gets one on the interface with the default route, if IPv6 is on and
+    /// Whether the task accepts an IPv6 address. It gets one on each interface that leads outside, if IPv6 is on and
     /// the network's MTU is at least 1280.
     #[serde(default)]
     pub accepts_ipv6: bool,
     /// Whether the task receives the packets of IPv6 clients as IPv4.
     #[serde(default)]
     pub is_translated: bool,
+}
+
+/// The packets that leave a task through an interface without the default route: those with the interface's address, and
+/// those from some UDP ports. A UDP server that listens on all addresses would otherwise reply from another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replies {
+    /// The lowest and the highest of the UDP ports.
+    pub udp_ports: Option<(u16, u16)>,
 }
 
 /// Source ports of the request proxy's connections, which are below a task's default ephemeral ports. A connection that

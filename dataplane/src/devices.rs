@@ -17,7 +17,8 @@ use mesh_abi::proxy::{FRONTEND_ALIASES, OUTBOUND_ALIASES, PROXY_ENDPOINT};
 pub(crate) use self::ipv6::lacks_ipv6;
 use crate::bpf::sys;
 use crate::desired::{
-    DNS_SERVER, DesiredState, EndpointId, LocalNode, Location, REQUEST_PROXY_SOURCE_PORTS, ipv6_address,
+    DNS_SERVER, DesiredState, EndpointId, LocalEndpoint, LocalNode, Location, REQUEST_PROXY_SOURCE_PORTS,
+    ipv6_address,
 };
 use crate::interface_names;
 use crate::netlink::{Link, LinkKind, Mac, Netlink, NetlinkError, Route, Veth, VethEnd, Vxlan};
@@ -70,7 +71,10 @@ pub struct Devices {
 impl Devices {
     /// Opens a netlink socket in the node's namespace `netns`. The DNS namespace will be bind-mounted under `run_dir`.
     pub fn open(netns: &Netns, run_dir: &Path) -> Result<Self, NetlinkError> {
-        Ok(Self { netlink: Netlink::open(netns)?, dns_netns: dns_netns(run_dir) })
+        Ok(Self {
+            netlink: Netlink::open(netns)?,
+            dns_netns: dns_netns(run_dir),
+        })
     }
 
     /// Returns the netlink socket for the node's namespace.
@@ -93,7 +97,9 @@ impl Devices {
                     found.overlay = Some(OverlayDevice { port: *port, mtu });
                 }
                 (LinkKind::Veth, Some(id)) => {
-                    found.endpoints.insert(id, observe_task_end(state, id, &link).await);
+                    found
+                        .endpoints
+                        .insert(id, observe_task_end(state, id, &link).await);
                 }
                 (LinkKind::Veth, None) if link.name == interface_names::DNS => {
                     found.dns = self.dns_is_configured(&link).await;
@@ -113,18 +119,36 @@ impl Devices {
 
     /// Returns the indexes of all interfaces in the node's namespace, keyed by name.
     pub async fn indexes(&self) -> Result<BTreeMap<String, u32>, NetlinkError> {
-        Ok(self.netlink.links().await?.into_iter().map(|link| (link.name, link.index)).collect())
+        Ok(self
+            .netlink
+            .links()
+            .await?
+            .into_iter()
+            .map(|link| (link.name, link.index))
+            .collect())
     }
 
     /// Creates the veth pair between the node and its tasks, replacing any existing one, and brings it up.
     pub async fn add_host(&self, has_ipv6: bool) -> Result<(), DeviceError> {
         let (host, peer) = (interface_names::HOST, interface_names::HOST_PEER);
         self.netlink.delete_link(host).await?;
-        let here = VethEnd { name: host, mac: Some(Mac(HOST_DEVICE_MAC)), netns: None };
+        let here = VethEnd {
+            name: host,
+            mac: Some(Mac(HOST_DEVICE_MAC)),
+            netns: None,
+        };
         // Give the peer a different MAC address, so that the kernel discards any packet that the eBPF program passes
         // on.
-        let there = VethEnd { name: peer, mac: None, netns: None };
-        let veth = Veth { here, there, mtu: HOST_MTU };
+        let there = VethEnd {
+            name: peer,
+            mac: None,
+            netns: None,
+        };
+        let veth = Veth {
+            here,
+            there,
+            mtu: HOST_MTU,
+        };
         if has_ipv6 {
             ipv6::add_forwarding_veth(&self.netlink, &veth).await?;
         } else {
@@ -153,13 +177,17 @@ impl Devices {
         ipv6_source: Option<Ipv6Addr>,
     ) -> Result<(), DeviceError> {
         if let IpAddr::V4(source) = node.data_path_addr {
-            self.netlink.set_priority_route(TASK_CLIENT.into(), interface_names::HOST, source).await?;
+            self.netlink
+                .set_priority_route(TASK_CLIENT.into(), interface_names::HOST, source)
+                .await?;
         }
         if let Some(address) = node.ipv6.map(|seed| ipv6_address(seed, TASK_CLIENT.into()))
             && ipv6::is_permitted(self.netlink.netns())
         {
             ipv6::enable(self.netlink.netns(), interface_names::HOST)?;
-            self.netlink.set_ipv6_priority_route(address, interface_names::HOST, ipv6_source).await?;
+            self.netlink
+                .set_ipv6_priority_route(address, interface_names::HOST, ipv6_source)
+                .await?;
         }
         Ok(())
     }
@@ -167,13 +195,23 @@ impl Devices {
     /// Creates the VXLAN device, replacing any existing one, and brings it up.
     pub async fn add_overlay(&self, overlay: OverlayDevice) -> Result<(), DeviceError> {
         self.netlink.delete_link(interface_names::OVERLAY).await?;
-        let device = Vxlan { name: interface_names::OVERLAY, port: overlay.port, mtu: overlay.mtu.into() };
+        let device = Vxlan {
+            name: interface_names::OVERLAY,
+            port: overlay.port,
+            mtu: overlay.mtu.into(),
+        };
         self.netlink.add_vxlan(&device).await?;
         ipv6::disable(self.netlink.netns(), interface_names::OVERLAY)?;
-        self.netlink.set_up(interface_names::OVERLAY, true).await.map_err(|source| match source.errno() {
-            Some(nix::errno::Errno::EADDRINUSE) => DeviceError::PortInUse { port: overlay.port, source },
-            _ => DeviceError::Netlink(source),
-        })
+        self.netlink
+            .set_up(interface_names::OVERLAY, true)
+            .await
+            .map_err(|source| match source.errno() {
+                Some(nix::errno::Errno::EADDRINUSE) => DeviceError::PortInUse {
+                    port: overlay.port,
+                    source,
+                },
+                _ => DeviceError::Netlink(source),
+            })
     }
 
     /// Creates the TAP device for encrypted traffic, replacing any existing one, and brings it up.
@@ -194,17 +232,33 @@ impl Devices {
         let netns = Netns::open_or_create(&self.dns_netns)?;
         let inside = Netlink::open(&netns)?;
         configure_routing(&netns)?;
-        let end = |name, address, netns| VethEnd { name, mac: Some(Mac::of_ipv4(address)), netns };
+        let end = |name, address, netns| VethEnd {
+            name,
+            mac: Some(Mac::of_ipv4(address)),
+            netns,
+        };
         let here = end(interface_names::DNS, DNS_ROUTER, None);
         let there = end(interface_names::DNS_INSIDE, DNS_SERVER, Some(&netns));
-        self.netlink.add_veth(&Veth { here, there, mtu: DNS_MTU }).await?;
+        self.netlink
+            .add_veth(&Veth {
+                here,
+                there,
+                mtu: DNS_MTU,
+            })
+            .await?;
         ipv6::disable(self.netlink.netns(), interface_names::DNS)?;
         inside.set_up("lo", true).await?;
-        inside.add_address(interface_names::DNS_INSIDE, host_route(DNS_SERVER)).await?;
+        inside
+            .add_address(interface_names::DNS_INSIDE, host_route(DNS_SERVER))
+            .await?;
         inside.set_up(interface_names::DNS_INSIDE, true).await?;
         let router = IpAddr::V4(DNS_ROUTER);
-        inside.set_neighbour(interface_names::DNS_INSIDE, router, Mac::of_ipv4(DNS_ROUTER)).await?;
-        inside.set_route(&Route::default_via(router, interface_names::DNS_INSIDE)).await?;
+        inside
+            .set_neighbour(interface_names::DNS_INSIDE, router, Mac::of_ipv4(DNS_ROUTER))
+            .await?;
+        inside
+            .set_route(&Route::default_via(router, interface_names::DNS_INSIDE))
+            .await?;
         Ok(self.netlink.set_up(interface_names::DNS, true).await?)
     }
 
@@ -233,8 +287,16 @@ impl Devices {
                 // Give both ends of the veth pair the same MAC address. With ARP disabled, a task uses its own MAC as
                 // the destination of every frame. The kernel then classifies these frames as `PACKET_HOST` on the host
                 // end, so the eBPF program needs no helper call to change the packet type.
-                here: VethEnd { name: &host, mac: device.mac, netns: None },
-                there: VethEnd { name: &device.inside, mac: device.mac, netns: Some(&netns) },
+                here: VethEnd {
+                    name: &host,
+                    mac: device.mac,
+                    netns: None,
+                },
+                there: VethEnd {
+                    name: &device.inside,
+                    mac: device.mac,
+                    netns: Some(&netns),
+                },
                 mtu: device.mtu.into(),
             })
             .await?;
@@ -248,7 +310,9 @@ impl Devices {
         id: EndpointId,
         device: &EndpointDevice,
     ) -> Result<(), DeviceError> {
-        self.netlink.set_mtu(&interface_names::host_side(id), device.mtu.into()).await?;
+        self.netlink
+            .set_mtu(&interface_names::host_side(id), device.mtu.into())
+            .await?;
         let inside = Netlink::open(&Netns::open(&device.netns)?)?;
         let name = device.inside.as_str();
         inside.set_mtu(name, device.mtu.into()).await?;
@@ -306,7 +370,10 @@ pub fn gateway_netns(run_dir: &Path) -> PathBuf {
 /// the gateway gets all unprivileged ports, and may reuse those in `TIME_WAIT`.
 fn create_gateway_netns(path: &Path) -> Result<Netns, DeviceError> {
     let netns = Netns::open_or_create(path)?;
-    let settings = [("net/ipv4/ip_local_port_range", "1024 65535"), ("net/ipv4/tcp_tw_reuse", "1")];
+    let settings = [
+        ("net/ipv4/ip_local_port_range", "1024 65535"),
+        ("net/ipv4/tcp_tw_reuse", "1"),
+    ];
     sysctl::write_existing(&netns, &settings)?;
     Ok(netns)
 }
@@ -319,7 +386,11 @@ pub fn proxy_netns(run_dir: &Path) -> PathBuf {
 /// Creates the request proxy's namespace if it does not exist.
 async fn create_proxy_netns(path: &Path) -> Result<Netns, DeviceError> {
     let netns = Netns::open_or_create(path)?;
-    let ports = format!("{} {}", REQUEST_PROXY_SOURCE_PORTS.start(), REQUEST_PROXY_SOURCE_PORTS.end());
+    let ports = format!(
+        "{} {}",
+        REQUEST_PROXY_SOURCE_PORTS.start(),
+        REQUEST_PROXY_SOURCE_PORTS.end()
+    );
     let settings = [
         ("net/ipv4/ip_local_port_range", ports.as_str()),
         ("net/ipv4/tcp_tw_reuse", "1"),
@@ -332,7 +403,9 @@ async fn create_proxy_netns(path: &Path) -> Result<Netns, DeviceError> {
     // An address on `lo` makes its whole subnet local.
     let inside = Netlink::open(&netns)?;
     for (first, bits) in [(FRONTEND_ALIASES, 8), (OUTBOUND_ALIASES, 6)] {
-        inside.add_address("lo", Ipv4Net::new_assert((first + 1).into(), bits).into()).await?;
+        inside
+            .add_address("lo", Ipv4Net::new_assert((first + 1).into(), bits).into())
+            .await?;
     }
     Ok(netns)
 }
@@ -345,7 +418,11 @@ pub fn open_encryption_device() -> std::io::Result<File> {
     let index = || nix::net::if_::if_nametoindex(interface_names::ENCRYPTION);
     // Opening a missing device creates it, so check that the dataplane has not deleted the device in the meantime.
     let (before, device) = (index()?, sys::open_tap(interface_names::ENCRYPTION, false)?);
-    if index()? == before { Ok(device) } else { Err(nix::Error::ENODEV.into()) }
+    if index()? == before {
+        Ok(device)
+    } else {
+        Err(nix::Error::ENODEV.into())
+    }
 }
 
 /// Reads the settings of the veth interface inside a task's network namespace. `state` provides the path of that
@@ -359,13 +436,16 @@ async fn observe_task_end(state: Option<&DesiredState>, id: EndpointId, host: &L
         ipv6_address: None,
         mtu: 0,
         gateway: None,
+        replies: None,
         dns_route: false,
         up: host.up,
     };
     let endpoint = state.and_then(|state| state.endpoints.get(&id));
-    let Some(Location::Local(local)) = endpoint.map(|endpoint| &endpoint.location) else { return not_found };
+    let Some(Location::Local(local)) = endpoint.map(|endpoint| &endpoint.location) else {
+        return not_found;
+    };
     let ipv6_address = state.and_then(|state| state.ipv6_address(id));
-    match read_task_end(&local.netns, &local.ifname, host, ipv6_address).await {
+    match read_task_end(local, host, ipv6_address).await {
         Ok(Some(link)) => link,
         Ok(None) => not_found,
         Err(error) => {
@@ -376,38 +456,62 @@ async fn observe_task_end(state: Option<&DesiredState>, id: EndpointId, host: &L
 }
 
 async fn read_task_end(
-    path: &Path,
-    device: &str,
+    local: &LocalEndpoint,
     host: &Link,
     wanted_ipv6: Option<Ipv6Addr>,
 ) -> Result<Option<EndpointDevice>, DeviceError> {
+    let path = local.netns.as_path();
+    let device = local.ifname.as_str();
     let inside = Netlink::open(&Netns::open(path)?)?;
-    let Some(link) = inside.find_link(device).await? else { return Ok(None) };
+    let Some(link) = inside.find_link(device).await? else {
+        return Ok(None);
+    };
     if host.peer != Some(link.index) || link.peer != Some(host.index) {
         return Ok(None);
     }
-    let addresses: Vec<IpNet> =
-        inside.addresses(device).await?.into_iter().filter(|address| address.addr().is_ipv4()).collect();
+    let addresses: Vec<IpNet> = inside
+        .addresses(device)
+        .await?
+        .into_iter()
+        .filter(|address| address.addr().is_ipv4())
+        .collect();
     let is_managed =
         |it: &Route| is_dns_route(it, device) || (it.link == device && it.destination.prefix_len() == 0);
     let routes: BTreeSet<Route> = inside.routes().await?.into_iter().filter(is_managed).collect();
     // Report the task's default route as missing if its interface lacks strict reverse path filtering (`rp_filter`). A
     // missing route makes the dataplane reconfigure the interface, which also enables `rp_filter`.
     let is_filtered =
-        |_: &&Route| sysctl::read(inside.netns(), &source_filter(device)).is_ok_and(|filter| filter == "1");
-    let default = routes.iter().find(|route| route.destination.prefix_len() == 0).filter(is_filtered);
+        |_: &IpAddr| sysctl::read(inside.netns(), &source_filter(device)).is_ok_and(|filter| filter == "1");
+    let address = if let [one] = addresses[..] {
+        Some(one)
+    } else {
+        None
+    };
+    let gateway = match local.replies.zip(address) {
+        Some((replies, address)) => inside.reply_gateway(address.addr(), replies).await?,
+        None => routes
+            .iter()
+            .find(|route| route.destination.prefix_len() == 0)
+            .and_then(|route| route.gateway),
+    };
+    let gateway = gateway.filter(is_filtered);
     Ok(Some(EndpointDevice {
         netns: path.to_owned(),
         inside: device.to_owned(),
         mac: link.mac,
-        address: if let [one] = addresses[..] { Some(one) } else { None },
-        ipv6_address: if default.is_some() {
-            ipv6::observe(&inside, &link, wanted_ipv6).await?
+        address,
+        ipv6_address: if gateway.is_some() {
+            ipv6::observe(&inside, &link, wanted_ipv6, local.replies).await?
         } else {
             None
         },
-        mtu: if link.mtu == host.mtu { u16::try_from(link.mtu).unwrap_or(u16::MAX) } else { 0 },
-        gateway: default.and_then(|route| route.gateway),
+        mtu: if link.mtu == host.mtu {
+            u16::try_from(link.mtu).unwrap_or(u16::MAX)
+        } else {
+            0
+        },
+        gateway,
+        replies: local.replies,
         dns_route: dns_routes(device).iter().all(|route| routes.contains(route)),
         up: host.up && link.up,
     }))
@@ -428,20 +532,34 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     // fill the machine-wide neighbour table with unresolved entries.
     inside.disable_arp(name).await?;
     inside.set_up(name, true).await?;
-    // Enable strict reverse path filtering (`rp_filter`) if this interface has the task's default route. External
-    // clients reach the task through this interface. Without the filter, they could spoof a source address in one of
+    // Enable strict reverse path filtering (`rp_filter`) if this interface leads outside the cluster. External
+    // clients reach the task through such an interface. Without the filter, they could spoof a source address in one of
     // the task's other networks.
     let filter = if device.gateway.is_some() { "1" } else { "0" };
     sysctl::write_existing(inside.netns(), &[(&source_filter(name), filter)])?;
     if device.dns_route {
-        sysctl::write_existing(inside.netns(), &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")])?;
+        sysctl::write_existing(
+            inside.netns(),
+            &[(&format!("net/ipv4/conf/{name}/route_localnet"), "1")],
+        )?;
     }
     // The first interface of a task, which has the DNS route, has no predecessor.
-    if device.gateway.is_some() && !device.dns_route {
+    if device.gateway.is_some() && !device.dns_route && device.replies.is_none() {
         keep_previous_route(inside, name).await?;
     }
     for route in routes(device) {
         inside.set_route(&route).await?;
+    }
+    if let Some(IpNet::V4(address)) = device.address.filter(|_| device.dns_route) {
+        // With routing rules, the loopback route in the `local` table would take precedence over the main table.
+        inside
+            .set_priority_route(DOCKER_DNS_SERVER.into(), name, address.addr())
+            .await?;
+    }
+    if let (Some(address), Some(gateway), Some(replies)) = (device.address, device.gateway, device.replies) {
+        inside
+            .route_replies(address.addr(), &Route::default_via(gateway, name), replies)
+            .await?;
     }
     if device.gateway.is_some() {
         ipv6::configure(inside, device).await?;
@@ -455,15 +573,23 @@ async fn keep_previous_route(inside: &Netlink, successor: &str) -> Result<(), De
     let routes = inside.routes().await?;
     let address = async |route: &Route| {
         let mut addresses = inside.addresses(&route.link).await?.into_iter();
-        Ok::<_, NetlinkError>(
-            addresses.find_map(|it| if let IpNet::V4(net) = it { Some(net.addr()) } else { None }),
-        )
+        Ok::<_, NetlinkError>(addresses.find_map(|it| {
+            if let IpNet::V4(net) = it {
+                Some(net.addr())
+            } else {
+                None
+            }
+        }))
     };
-    let previous = routes.iter().find(|route| route.destination.prefix_len() == 0 && route.link != successor);
+    let previous = routes
+        .iter()
+        .find(|route| route.destination.prefix_len() == 0 && route.link != successor);
     let Some(previous) = previous else { return Ok(()) };
     // With routing rules, the loopback route in the `local` table would take precedence over this route.
     let resolver = Ipv4Addr::from(DOCKER_DNS_SERVER);
-    if let Some(route) = routes.iter().find(|route| route.destination == host_route(resolver))
+    if let Some(route) = routes
+        .iter()
+        .find(|route| route.destination == host_route(resolver))
         && let Some(source) = address(route).await?
     {
         inside.set_priority_route(resolver, &route.link, source).await?;
@@ -474,18 +600,30 @@ async fn keep_previous_route(inside: &Netlink, successor: &str) -> Result<(), De
     Ok(())
 }
 
-/// Returns the routes that the dataplane installs in a task's namespace for `device`.
+/// Returns the routes that the dataplane installs in a task's main table for `device`.
 fn routes(device: &EndpointDevice) -> Vec<Route> {
-    let default = device.gateway.map(|gateway| Route::default_via(gateway, &device.inside));
-    default.into_iter().chain(dns_routes(&device.inside).into_iter().filter(|_| device.dns_route)).collect()
+    let default = device
+        .gateway
+        .filter(|_| device.replies.is_none())
+        .map(|gateway| Route::default_via(gateway, &device.inside));
+    default
+        .into_iter()
+        .chain(
+            dns_routes(&device.inside)
+                .into_iter()
+                .filter(|_| device.dns_route),
+        )
+        .collect()
 }
 
 fn is_dns_route(route: &Route, device: &str) -> bool {
-    route.link == device && dns_routes(device).iter().any(|ours| ours.destination == route.destination)
+    route.link == device
+        && dns_routes(device)
+            .iter()
+            .any(|ours| ours.destination == route.destination)
 }
 
-/// Returns the /32 routes to the DNS server and to Docker's resolver address, 127.0.0.11. The route to 127.0.0.11 takes
-/// precedence over the loopback route for 127.0.0.0/8, unless the task adds its own routing rules.
+/// Returns the /32 routes to the DNS server and to Docker's resolver address, 127.0.0.11.
 fn dns_routes(device: &str) -> [Route; 2] {
     [DNS_SERVER, DOCKER_DNS_SERVER.into()].map(|server| Route::on_link(host_route(server), device))
 }
@@ -524,7 +662,10 @@ pub fn set_host_sysctls(netns: &Netns) -> Result<(), SysctlError> {
             ("net/ipv4/conf/lo/accept_local", "1"),
             ("net/ipv4/conf/lo/route_localnet", "1"),
             ("net/ipv4/conf/lo/forwarding", "1"),
-            (&format!("net/ipv4/conf/{}/forwarding", interface_names::HOST), "1"),
+            (
+                &format!("net/ipv4/conf/{}/forwarding", interface_names::HOST),
+                "1",
+            ),
         ],
     )
 }

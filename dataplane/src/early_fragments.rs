@@ -56,7 +56,10 @@ impl Reorderer {
     pub fn start(programs: &mut Programs, netns: &Netns) -> io::Result<Self> {
         let worker = Worker::new(programs).map_err(io::Error::other)?;
         let (stop, stopped) = UnixStream::pair()?;
-        Ok(Self { stop, thread: Some(netns.spawn(move || worker.run(&stopped))?) })
+        Ok(Self {
+            stop,
+            thread: Some(netns.spawn(move || worker.run(&stopped))?),
+        })
     }
 }
 
@@ -125,8 +128,12 @@ impl Worker {
         self.sweep(now);
         let expired = self.waiting.expire(now);
         self.stop_awaiting(expired);
-        let Some(record) = self.ring.next().map(|record| record.to_vec()) else { return };
-        let Some((&key, rest)) = record.split_first_chunk() else { return };
+        let Some(record) = self.ring.next().map(|record| record.to_vec()) else {
+            return;
+        };
+        let Some((&key, rest)) = record.split_first_chunk() else {
+            return;
+        };
         if let Some(&origin) = rest.first_chunk() {
             let evicted = self.waiting.keep(key, origin, record, now);
             self.stop_awaiting(evicted);
@@ -178,7 +185,10 @@ impl Worker {
 
     fn replay(&mut self, record: &[u8]) -> io::Result<()> {
         let mut value = [0; RECORD_MAX];
-        value.get_mut(..record.len()).ok_or(io::ErrorKind::InvalidData)?.copy_from_slice(record);
+        value
+            .get_mut(..record.len())
+            .ok_or(io::ErrorKind::InvalidData)?
+            .copy_from_slice(record);
         self.replayed.set(0, value, 0).map_err(io::Error::other)?;
         sys::run_once(self.replay.as_fd())
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aya::maps::{Array, MapData};
@@ -18,6 +18,7 @@ use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::net::GATEWAY_ENDPOINTS;
 use mesh_abi::{Be32, map};
 use mesh_traffic::{Counts, Edge, Party, Sample, WAITING_AFTER};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::bpf::maps::Hash;
@@ -33,7 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Enables or disables per-edge traffic counting in the eBPF programs.
 pub(crate) fn set_enabled(pins: &Pins, is_enabled: bool) -> Result<(), BpfMapError> {
     let mut switch: Array<MapData, u32> = pins.open(map::EDGE_METRICS)?;
-    switch.set(0, u32::from(is_enabled), 0).map_err(BpfMapError::new("write", map::EDGE_METRICS))
+    switch
+        .set(0, u32::from(is_enabled), 0)
+        .map_err(BpfMapError::new("write", map::EDGE_METRICS))
 }
 
 /// A table that maps the workload numbers in the traffic counters to a service and version. Clones share the table.
@@ -53,13 +56,9 @@ struct WorkloadTable {
 }
 
 impl Workloads {
-    fn lock(&self) -> MutexGuard<'_, WorkloadTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the service and version of each endpoint that was added or changed since the previous call.
     pub fn learn(&self, state: &DesiredState) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.is_loaded = true;
         let previous = std::mem::replace(&mut table.endpoints, state.endpoints.clone());
         for difference in previous.diff(&state.endpoints) {
@@ -73,13 +72,13 @@ impl Workloads {
         if workload == OUTSIDE || client_group(workload) != 0 {
             Some((Party::Outside, 0))
         } else {
-            self.lock().names.get(&workload).cloned()
+            self.0.lock().names.get(&workload).cloned()
         }
     }
 
     /// Forgets the workloads that have no endpoint and are not in `used`.
     fn prune(&self, mut used: HashSet<u64>) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         used.extend(table.endpoints.values().map(Endpoint::workload));
         table.names.retain(|workload, _| used.contains(workload));
     }
@@ -110,7 +109,10 @@ impl EdgeReader {
         let (edges, quotas) = (Hash::open(pins, map::EDGES)?, Hash::open(pins, map::EDGE_QUOTAS)?);
         let (mut previous, now) = (HashMap::new(), Instant::now());
         edges.walk(|key, counters| previous.insert(key, (Box::new(counters), now)).is_none())?;
-        let (tasks, flows) = (Hash::open(pins, map::TASK_TRAFFIC)?, Hash::open(pins, map::FLOWS)?);
+        let (tasks, flows) = (
+            Hash::open(pins, map::TASK_TRAFFIC)?,
+            Hash::open(pins, map::FLOWS)?,
+        );
         Ok(Self {
             previous_tasks: tasks.read_all()?,
             edges,
@@ -133,7 +135,11 @@ impl EdgeReader {
     /// Returns the traffic since the previous call. A destination outside the cluster is named by its address.
     /// Fails if the maps cannot be accessed.
     pub fn read(&mut self, now: Instant) -> Result<Vec<Sample>, BpfMapError> {
-        let Applied { state: Some(_), services } = self.applied.borrow().clone() else {
+        let Applied {
+            state: Some(_),
+            services,
+        } = self.applied.borrow().clone()
+        else {
             return Ok(Vec::new());
         };
         let mut changed = Vec::new();
@@ -152,14 +158,24 @@ impl EdgeReader {
                 kind if kind == Target::Frontend as u32 => {
                     (Party::Service(services.name(number)?.to_owned()), 0)
                 }
-                kind if kind == Target::Address as u32 => {
-                    (Party::External(external(Be32::new(number), address).to_string()), 0)
-                }
+                kind if kind == Target::Address as u32 => (
+                    Party::External(external(Be32::new(number), address).to_string()),
+                    0,
+                ),
                 _ => (Party::Other, 0),
             };
-            let edge =
-                Edge { caller: self.workloads.get(key.caller)?.0, target, port: key.port, udp: is_udp(&key) };
-            Some(Sample { edge, version, client: client_group(key.caller), counts })
+            let edge = Edge {
+                caller: self.workloads.get(key.caller)?.0,
+                target,
+                port: key.port,
+                udp: is_udp(&key),
+            };
+            Some(Sample {
+                edge,
+                version,
+                client: client_group(key.caller),
+                counts,
+            })
         };
         let mut samples: Vec<_> = changed.into_iter().filter_map(sample).collect();
         self.read_tasks(&mut samples)?;
@@ -170,17 +186,31 @@ impl EdgeReader {
     /// Appends the traffic of each task since the previous call. Responses below 500 are all counted as 2xx.
     fn read_tasks(&mut self, samples: &mut Vec<Sample>) -> Result<(), BpfMapError> {
         let previous = std::mem::replace(&mut self.previous_tasks, self.tasks.read_all()?);
-        let endpoints = self.workloads.lock().endpoints.clone();
+        let endpoints = self.workloads.0.lock().endpoints.clone();
         for (id, new) in &self.previous_tasks {
             let old = previous.get(id).copied().unwrap_or_default();
             let count = |it: TaskCounter| new.counts[it as usize].saturating_sub(old.counts[it as usize]);
             match endpoints.get(id) {
                 None if old == *new => self.tasks.remove(id)?,
                 Some(endpoint) if old != *new => {
-                    let responses = [0, count(TaskCounter::Served), 0, 0, count(TaskCounter::ServerErrors)];
-                    let counts =
-                        Counts { opened: count(TaskCounter::Opened), responses, ..Counts::default() };
-                    samples.push(Sample { edge: task_edge(endpoint), version: 0, client: 0, counts });
+                    let responses = [
+                        0,
+                        count(TaskCounter::Served),
+                        0,
+                        0,
+                        count(TaskCounter::ServerErrors),
+                    ];
+                    let counts = Counts {
+                        opened: count(TaskCounter::Opened),
+                        responses,
+                        ..Counts::default()
+                    };
+                    samples.push(Sample {
+                        edge: task_edge(endpoint),
+                        version: 0,
+                        client: 0,
+                        counts,
+                    });
                 }
                 _ => {}
             }
@@ -190,14 +220,17 @@ impl EdgeReader {
 
     /// Returns whether the endpoints have been loaded. Until then, [`Self::gauges`] omits all connections.
     pub fn knows_endpoints(&self) -> bool {
-        self.workloads.lock().is_loaded
+        self.workloads.0.lock().is_loaded
     }
 
     /// Returns the numbers of open and waiting TCP connections for each edge and task. Walks the conntrack table.
     ///
     /// A connection to the request proxy counts only for its edge, and a connection from the proxy only for its task.
     pub fn gauges(&self) -> Result<Vec<Sample>, BpfMapError> {
-        #[expect(clippy::cast_possible_truncation, reason = "`Flow::sent_at` has only the low 32 bits")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "`Flow::sent_at` has only the low 32 bits"
+        )]
         let now = (monotonic_now() / 1000) as u32;
         let mut groups = HashMap::<_, Counts>::new();
         self.flows.walk(|key, flow| {
@@ -207,13 +240,28 @@ impl EdgeReader {
             let is_counted = !is(Kind::Remote) && flow.opener < GATEWAY_ENDPOINTS;
             if is_open && flow.direction == Direction::Forward as u8 && is_counted {
                 let caller = (!is(Kind::Published)).then_some(flow.opener);
-                let client =
-                    if is(Kind::Published) { client_group(outside_caller(key.tuple.src.get())) } else { 0 };
+                let client = if is(Kind::Published) {
+                    client_group(outside_caller(key.tuple.src.get()))
+                } else {
+                    0
+                };
                 let address = is(Kind::Egress).then(|| external(key.tuple.dst, flow.ends.outside));
                 let proxied = is(Kind::ToProxy).then_some(flow.service);
-                let port = if is(Kind::ToProxy) { key.tuple.dport } else { flow.rewrite.dport };
+                let port = if is(Kind::ToProxy) {
+                    key.tuple.dport
+                } else {
+                    flow.rewrite.dport
+                };
                 let counts = groups
-                    .entry((caller, client, flow.backend, address, port.get(), proxied, is(Kind::FromProxy)))
+                    .entry((
+                        caller,
+                        client,
+                        flow.backend,
+                        address,
+                        port.get(),
+                        proxied,
+                        is(Kind::FromProxy),
+                    ))
                     .or_default();
                 // A request that was sent during the walk has a negative age.
                 let age = u128::try_from(now.wrapping_sub(flow.sent_at).cast_signed()).unwrap_or(0);
@@ -222,15 +270,20 @@ impl EdgeReader {
             }
             true
         })?;
-        let (endpoints, mut edges) = (self.workloads.lock().endpoints.clone(), BTreeMap::<_, Counts>::new());
+        let endpoints = self.workloads.0.lock().endpoints.clone();
+        let mut edges = BTreeMap::<_, Counts>::new();
         let services = Arc::clone(&self.applied.borrow().services);
         for ((caller, client, backend, address, port, proxied, is_from_proxy), counts) in groups {
             let caller = caller.map_or(Some(Party::Outside), |id| Some(party(endpoints.get(&id)?).0));
-            let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else { continue };
+            let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else {
+                continue;
+            };
             let (target, version) = if let Some(address) = address {
                 (Party::External(address.to_string()), 0)
             } else if let Some(service) = proxied {
-                let Some(name) = services.name(service) else { continue };
+                let Some(name) = services.name(service) else {
+                    continue;
+                };
                 (Party::Service(name.to_owned()), 0)
             } else {
                 edges.entry((task_edge(backend), 0, 0)).or_default().add(&counts);
@@ -240,22 +293,44 @@ impl EdgeReader {
                 party(backend)
             };
             edges
-                .entry((Edge { caller, target, port, udp: false }, version, client))
+                .entry((
+                    Edge {
+                        caller,
+                        target,
+                        port,
+                        udp: false,
+                    },
+                    version,
+                    client,
+                ))
                 .or_default()
                 .add(&counts);
         }
         Ok(edges
             .into_iter()
-            .map(|((edge, version, client), counts)| Sample { edge, version, client, counts })
+            .map(|((edge, version, client), counts)| Sample {
+                edge,
+                version,
+                client,
+                counts,
+            })
             .collect())
     }
 
     fn delete_idle_edges(&mut self, now: Instant) -> Result<(), BpfMapError> {
-        for (key, _) in self.previous.extract_if(|_, (_, changed)| now - *changed >= IDLE_TIMEOUT) {
+        for (key, _) in self
+            .previous
+            .extract_if(|_, (_, changed)| now - *changed >= IDLE_TIMEOUT)
+        {
             self.edges.remove(&key)?;
         }
         if now - self.pruned >= IDLE_TIMEOUT {
-            self.workloads.prune(self.previous.keys().flat_map(|key| [key.caller, key.target]).collect());
+            self.workloads.prune(
+                self.previous
+                    .keys()
+                    .flat_map(|key| [key.caller, key.target])
+                    .collect(),
+            );
             self.pruned = now;
         }
         self.recount_quotas()
@@ -284,16 +359,27 @@ impl EdgeReader {
 
 /// Returns the service of an endpoint's task, and the task's spec version.
 fn party(endpoint: &Endpoint) -> (Party, u64) {
-    endpoint.service.clone().map_or((Party::Container, 0), |name| (Party::Service(name), endpoint.version))
+    endpoint.service.clone().map_or((Party::Container, 0), |name| {
+        (Party::Service(name), endpoint.version)
+    })
 }
 
 /// Returns the real address of a destination outside the cluster. `full` matters only if `short` is a handle.
 fn external(short: Be32, full: Address) -> IpAddr {
-    if is_handle(short) { Ipv6Addr::from(full).into() } else { Ipv4Addr::from(short).into() }
+    if is_handle(short) {
+        Ipv6Addr::from(full).into()
+    } else {
+        Ipv4Addr::from(short).into()
+    }
 }
 
 fn task_edge(endpoint: &Endpoint) -> Edge {
-    Edge { caller: party(endpoint).0, target: Party::Task(endpoint.task.clone()), port: 0, udp: false }
+    Edge {
+        caller: party(endpoint).0,
+        target: Party::Task(endpoint.task.clone()),
+        port: 0,
+        udp: false,
+    }
 }
 
 fn is_udp(key: &EdgeKey) -> bool {

@@ -57,7 +57,10 @@ pub enum DataplaneError {
     },
     /// One endpoint could not be set up. Other endpoints are not affected.
     #[error("endpoint {id}: {source}")]
-    Endpoint { id: EndpointId, source: Box<DataplaneError> },
+    Endpoint {
+        id: EndpointId,
+        source: Box<DataplaneError>,
+    },
     /// A service's network policy rules could not be written to the kernel.
     #[error("cannot install the network policy of service {service}: {reason}")]
     Policy { service: String, reason: String },
@@ -83,12 +86,22 @@ pub struct ApplyErrors {
 impl ApplyErrors {
     /// Returns `Ok(done)` if `errors` is empty, and otherwise an error that holds all of them.
     pub(crate) fn check<T>(done: T, errors: Vec<DataplaneError>) -> Result<T, Self> {
-        if errors.is_empty() { Ok(done) } else { Err(Self { errors, left_out: Vec::new() }) }
+        if errors.is_empty() {
+            Ok(done)
+        } else {
+            Err(Self {
+                errors,
+                left_out: Vec::new(),
+            })
+        }
     }
 }
 
 impl<E: Into<DataplaneError>> From<E> for ApplyErrors {
     fn from(error: E) -> Self {
-        Self { errors: vec![error.into()], left_out: Vec::new() }
+        Self {
+            errors: vec![error.into()],
+            left_out: Vec::new(),
+        }
     }
 }

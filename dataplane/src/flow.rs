@@ -138,8 +138,10 @@ impl FlowPath {
         translated: &Tuple,
     ) -> Option<Self> {
         if self.network == Some(PROXY_VNI) {
-            (self.network, self.client) =
-                (Some(endpoint(opener)?.vni), Addresses::default().source(translated));
+            (self.network, self.client) = (
+                Some(endpoint(opener)?.vni),
+                Addresses::default().source(translated),
+            );
         } else if self.endpoint == PROXY_ENDPOINT {
             self.backend = self.frontend;
         }
@@ -170,7 +172,11 @@ pub struct FlowCounters {
 
 impl FlowCounters {
     fn new([sent, received]: [u64; 2], microseconds: u32) -> Self {
-        Self { sent, received, handshake: u64::from(microseconds) * 1_000 }
+        Self {
+            sent,
+            received,
+            handshake: u64::from(microseconds) * 1_000,
+        }
     }
 }
 
@@ -225,7 +231,10 @@ impl Addresses {
     /// Returns `None` if the handles in `tuple` were computed with other `settings`, because IPv6 was turned on or off.
     fn of(tuple: &Tuple, settings: Settings, ends: Ends) -> Option<Self> {
         let is_known = |short| {
-            !is_handle(short) || [ends.outside, ends.node].iter().any(|end| settings.shorten(end) == short)
+            !is_handle(short)
+                || [ends.outside, ends.node]
+                    .iter()
+                    .any(|end| settings.shorten(end) == short)
         };
         (!ends.is_set() || (is_known(tuple.src) && is_known(tuple.dst))).then_some(Self { settings, ends })
     }

@@ -31,7 +31,9 @@ struct Reservation {
 impl Reservation {
     /// Binds the missing versions. If a host process has one version, binds the other and fails.
     fn complete(&mut self, key: PortKey) -> io::Result<()> {
-        let Some(missing) = self.missing else { return Ok(()) };
+        let Some(missing) = self.missing else {
+            return Ok(());
+        };
         let mut bind = |versions, rest| {
             self.sockets.push(hold(key, versions)?);
             self.missing = rest;
@@ -56,14 +58,20 @@ pub struct HeldPorts {
 impl HeldPorts {
     pub fn new(netns: &Netns) -> Self {
         let supported = Socket::new(Domain::IPV6, Type::DGRAM, None).map_or(Versions::V4, |_| Versions::Both);
-        Self { netns: netns.clone(), supported, held: BTreeMap::new() }
+        Self {
+            netns: netns.clone(),
+            supported,
+            held: BTreeMap::new(),
+        }
     }
 
     /// Binds the `published` ports and releases all others. A port that a host process already uses is skipped with a
     /// warning and retried on the next call.
     pub fn set(&mut self, published: &[PublishedPort]) -> Result<(), NetnsError> {
-        let mut wanted: BTreeSet<PortKey> =
-            published.iter().map(|port| (port.published.get(), port.protocol)).collect();
+        let mut wanted: BTreeSet<PortKey> = published
+            .iter()
+            .map(|port| (port.published.get(), port.protocol))
+            .collect();
         self.held.retain(|key, _| wanted.contains(key));
         wanted.retain(|key| self.held.get(key).is_none_or(|it| it.missing.is_some()));
         if wanted.is_empty() {
@@ -130,7 +138,11 @@ mod needs_root {
         let netns = Netns::anonymous().unwrap();
         let mut held = HeldPorts::new(&netns);
         let first = netns.run(|| TcpListener::bind("0.0.0.0:81").unwrap()).unwrap();
-        let published = [port(80, Protocol::Tcp), port(81, Protocol::Tcp), port(53, Protocol::Udp)];
+        let published = [
+            port(80, Protocol::Tcp),
+            port(81, Protocol::Tcp),
+            port(53, Protocol::Udp),
+        ];
         held.set(&published).unwrap();
         let refused = |address: &'static str| {
             let tcp = netns.run(|| TcpListener::bind(address).map(drop)).unwrap();
@@ -139,16 +151,27 @@ mod needs_root {
         assert!(refused("0.0.0.0:80") && refused("0.0.0.0:81") && !refused("0.0.0.0:82"));
         assert!(netns.run(|| UdpSocket::bind("0.0.0.0:53")).unwrap().is_err());
         let refused_on_ipv6 = |port: u16, kind| {
-            let socket = netns.run(|| Socket::new(Domain::IPV6, kind, None)).unwrap().unwrap();
+            let socket = netns
+                .run(|| Socket::new(Domain::IPV6, kind, None))
+                .unwrap()
+                .unwrap();
             socket.set_only_v6(true).unwrap();
             socket.set_reuse_address(true).unwrap();
-            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into()).is_err()
+            socket
+                .bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())
+                .is_err()
         };
-        assert_eq!([80, 81, 82].map(|port| refused_on_ipv6(port, Type::STREAM)), [true, true, false]);
+        assert_eq!(
+            [80, 81, 82].map(|port| refused_on_ipv6(port, Type::STREAM)),
+            [true, true, false]
+        );
         assert!(refused_on_ipv6(53, Type::DGRAM));
         drop(first);
         held.set(&published).unwrap();
-        assert!(refused("0.0.0.0:81"), "the port should be reserved once it becomes free");
+        assert!(
+            refused("0.0.0.0:81"),
+            "the port should be reserved once it becomes free"
+        );
         held.set(&[]).unwrap();
         assert!(!refused("0.0.0.0:80") && !refused_on_ipv6(80, Type::STREAM));
     }

@@ -9,6 +9,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::sys::utsname::uname;
+use procfs::{Current, Meminfo};
 
 use crate::interface_names::LOOPBACK;
 
@@ -37,7 +38,11 @@ pub enum HostError {
 }
 
 fn hint(error: &io::Error) -> &'static str {
-    if error.kind() == io::ErrorKind::PermissionDenied { " (requires root)" } else { "" }
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        " (requires root)"
+    } else {
+        ""
+    }
 }
 
 impl HostError {
@@ -53,7 +58,9 @@ pub fn check_kernel() -> Result<(), HostError> {
     match SchedClassifier::query_tcx(LOOPBACK, TcAttachType::Ingress) {
         Err(error) if is_unknown_attach_type(&error) => {
             let release = uname().map(|name| name.release().to_string_lossy().into_owned());
-            Err(HostError::KernelTooOld { found: release.unwrap_or_default() })
+            Err(HostError::KernelTooOld {
+                found: release.unwrap_or_default(),
+            })
         }
         _ => Ok(()),
     }
@@ -69,8 +76,17 @@ pub fn mount_bpffs(path: &Path) -> Result<(), HostError> {
     if is_bpffs(path) {
         return Ok(());
     }
-    mount(Some("bpf"), path, Some("bpf"), MsFlags::empty(), Some("mode=0700"))
-        .map_err(|errno| HostError::Bpffs { path: path.to_owned(), source: errno.into() })
+    mount(
+        Some("bpf"),
+        path,
+        Some("bpf"),
+        MsFlags::empty(),
+        Some("mode=0700"),
+    )
+    .map_err(|errno| HostError::Bpffs {
+        path: path.to_owned(),
+        source: errno.into(),
+    })
 }
 
 /// Unmounts the BPF file system at `path`, which releases its pins, and removes the directory.
@@ -97,10 +113,7 @@ fn is_bpffs(path: &Path) -> bool {
 /// Returns the machine's total memory in bytes, or 512 MiB if `/proc/meminfo` is unreadable.
 pub fn memory() -> u64 {
     const ASSUMED: u64 = 512 << 20;
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kibibytes = line.and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kibibytes.map_or(ASSUMED, |kibibytes| kibibytes * 1024)
+    Meminfo::current().map_or(ASSUMED, |memory| memory.mem_total)
 }
 
 #[cfg(test)]
@@ -109,8 +122,13 @@ mod tests {
 
     #[test]
     fn only_einval_from_tcx_query_means_old_kernel() {
-        let failed =
-            |errno: Errno| aya::sys::SyscallError { call: "bpf_prog_query", io_error: errno.into() }.into();
+        let failed = |errno: Errno| {
+            aya::sys::SyscallError {
+                call: "bpf_prog_query",
+                io_error: errno.into(),
+            }
+            .into()
+        };
         assert!(is_unknown_attach_type(&failed(Errno::EINVAL)));
         assert!(!is_unknown_attach_type(&failed(Errno::EPERM)));
     }

@@ -80,7 +80,16 @@ mod tests {
 
     #[test]
     fn endpoint_id_is_not_parsed_from_unrelated_or_malformed_interface_names() {
-        for name in ["mv", "mvx", "mv01", "mvA", "mv+1", "eth0", "mv100000000", "mesh-vx"] {
+        for name in [
+            "mv",
+            "mvx",
+            "mv01",
+            "mvA",
+            "mv+1",
+            "eth0",
+            "mv100000000",
+            "mesh-vx",
+        ] {
             assert_eq!(endpoint_of(name), None, "{name}");
         }
     }
@@ -90,7 +99,10 @@ mod tests {
         for interface in ["eth0", "eth0.100", "br-1_x", "mv1f"] {
             let pin = link_pin("uplink_ingress", interface);
             assert!(!pin.contains('.'), "{pin}");
-            assert_eq!(read_link_pin(&pin), Some(("uplink_ingress", interface.to_owned())));
+            assert_eq!(
+                read_link_pin(&pin),
+                Some(("uplink_ingress", interface.to_owned()))
+            );
         }
         assert_eq!(read_link_pin("map"), None);
         assert_eq!(read_link_pin("p-_4"), None);

@@ -80,7 +80,7 @@ pub use mesh_process::clock::monotonic_now;
 pub use mtu::overlay_mtu;
 pub use paths::{PathFault, PathStatus, PathStatuses};
 pub use plan::{CapacityError, MapOperation};
-pub use probes::{ProbeResults, Reachability};
+pub use probes::{ProbeResult, ProbeResults, Reachability, Withdrawal, Withdrawals};
 pub use reconciler::Report;
 pub use steering::{CallerAliases, ProxyAliases};
 pub use validate::{StateFileError, read_state};

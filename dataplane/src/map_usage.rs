@@ -54,14 +54,27 @@ impl FlowTable {
 impl MapUsage {
     /// Counts the VIPs, published ports, backends and endpoints in `state`. Leaves `map_bytes` at 0.
     pub(crate) fn new(state: Option<&DesiredState>, flow_tables: Vec<FlowTable>) -> Self {
-        let Some(state) = state else { return Self { flow_tables, ..Self::default() } };
+        let Some(state) = state else {
+            return Self {
+                flow_tables,
+                ..Self::default()
+            };
+        };
         let is_local = |location: &Location| matches!(location, Location::Local(_));
-        let local = state.endpoints.values().filter(|endpoint| is_local(&endpoint.location)).count();
+        let local = state
+            .endpoints
+            .values()
+            .filter(|endpoint| is_local(&endpoint.location))
+            .count();
         Self {
             vips: state.vips.len() as u64,
             vip_backends: state.vips.iter().map(|vip| vip.backends.len() as u64).sum(),
             published_ports: state.published.len() as u64,
-            published_backends: state.published.iter().map(|port| port.backends.len() as u64).sum(),
+            published_backends: state
+                .published
+                .iter()
+                .map(|port| port.backends.len() as u64)
+                .sum(),
             local_endpoints: (local as u64).saturating_sub(state.request_proxy.into()),
             remote_endpoints: (state.endpoints.len() - local) as u64,
             flow_tables,
@@ -75,5 +88,7 @@ pub(crate) fn map_bytes(id: u32) -> Option<u64> {
     let map = MapData::from_id(id).ok()?;
     let fdinfo =
         std::fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd())).ok()?;
-    fdinfo.lines().find_map(|line| line.strip_prefix("memlock:")?.trim().parse().ok())
+    fdinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("memlock:")?.trim().parse().ok())
 }

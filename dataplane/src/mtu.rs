@@ -13,6 +13,9 @@ mod tests {
 
     #[test]
     fn overlay_mtu_subtracts_vxlan_overhead() {
-        assert_eq!((overlay_mtu(1500), overlay_mtu(9000), overlay_mtu(40)), (1450, 8950, 0));
+        assert_eq!(
+            (overlay_mtu(1500), overlay_mtu(9000), overlay_mtu(40)),
+            (1450, 8950, 0)
+        );
     }
 }

@@ -8,6 +8,7 @@ mod address;
 mod event;
 mod ipsec;
 mod link;
+mod replies;
 mod route;
 mod rule;
 pub(crate) mod settings;
@@ -85,8 +86,14 @@ impl NetlinkError {
 
     fn new(action: String, error: rtnetlink::Error) -> Self {
         match error {
-            rtnetlink::Error::NetlinkError(message) => Self::Refused { action, source: message.to_io() },
-            other => Self::Protocol { action, response: other.to_string() },
+            rtnetlink::Error::NetlinkError(message) => Self::Refused {
+                action,
+                source: message.to_io(),
+            },
+            other => Self::Protocol {
+                action,
+                response: other.to_string(),
+            },
         }
     }
 }
@@ -106,7 +113,9 @@ pub struct Mac(pub [u8; 6]);
 impl Mac {
     /// Returns the MAC address that the eBPF programs derive from an IPv4 address.
     pub const fn of_ipv4(address: Ipv4Addr) -> Self {
-        Self(mesh_abi::addressing::mac_of(mesh_abi::Be32::new(address.to_bits())))
+        Self(mesh_abi::addressing::mac_of(mesh_abi::Be32::new(
+            address.to_bits(),
+        )))
     }
 }
 
@@ -137,13 +146,21 @@ impl Netlink {
         let made = netns.run(|| {
             let _reactor = runtime.enter();
             let (mut connection, handle, _) = rtnetlink::new_connection()?;
-            connection.socket_mut().socket_mut().set_netlink_get_strict_chk(filters_dumps)?;
+            connection
+                .socket_mut()
+                .socket_mut()
+                .set_netlink_get_strict_chk(filters_dumps)?;
             Ok((connection, handle))
         })?;
-        let (connection, handle) =
-            made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;
+        let (connection, handle) = made.map_err(|source| NetlinkError::Socket {
+            netns: netns.name().to_owned(),
+            source,
+        })?;
         essential::spawn("netlink connection", connection);
-        Ok(Self { handle, netns: netns.clone() })
+        Ok(Self {
+            handle,
+            netns: netns.clone(),
+        })
     }
 
     /// Returns the socket's network namespace.
@@ -158,13 +175,18 @@ mod tests {
 
     #[test]
     fn mac_displays_as_colon_separated_hex() {
-        assert_eq!(Mac::of_ipv4(Ipv4Addr::new(10, 0, 1, 255)).to_string(), "02:42:0a:00:01:ff");
+        assert_eq!(
+            Mac::of_ipv4(Ipv4Addr::new(10, 0, 1, 255)).to_string(),
+            "02:42:0a:00:01:ff"
+        );
     }
 
     #[test]
     fn permission_error_includes_action_and_hint() {
-        let refused =
-            NetlinkError::Refused { action: "create mv1".to_owned(), source: io::Error::from(Errno::EPERM) };
+        let refused = NetlinkError::Refused {
+            action: "create mv1".to_owned(),
+            source: io::Error::from(Errno::EPERM),
+        };
         assert_eq!(
             refused.to_string(),
             "cannot create mv1: Operation not permitted (os error 1) (requires root with CAP_NET_ADMIN)"

@@ -83,17 +83,28 @@ impl Netns {
     /// `path` is reused. Fails with [`NetnsError::Exists`] if a namespace is already mounted there.
     pub fn create(path: &Path) -> Result<Self, NetnsError> {
         if Self::open(path).is_ok() {
-            return Err(NetnsError::Exists { path: path.to_owned() });
+            return Err(NetnsError::Exists {
+                path: path.to_owned(),
+            });
         }
-        let refused = |source| NetnsError::Bind { path: path.to_owned(), source };
+        let refused = |source| NetnsError::Bind {
+            path: path.to_owned(),
+            source,
+        };
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder).map_err(refused)?;
         }
         File::create(path).map_err(refused)?;
         let made = on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| NetnsError::Create { source: errno.into() })?;
-            mount(Some(THREAD_NETNS), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-                .map_err(|errno| refused(errno.into()))?;
+            mount(
+                Some(THREAD_NETNS),
+                path,
+                None::<&str>,
+                MsFlags::MS_BIND,
+                None::<&str>,
+            )
+            .map_err(|errno| refused(errno.into()))?;
             Self::open(path)
         })?;
         if made.is_err() {
@@ -113,7 +124,10 @@ impl Netns {
     /// Unmounts the namespace at `path` and deletes the file. Returns `false` if the path did not exist. The namespace
     /// survives while a process or an open file refers to it.
     pub fn delete(path: &Path) -> Result<bool, NetnsError> {
-        let refused = |source: io::Error| NetnsError::Delete { path: path.to_owned(), source };
+        let refused = |source: io::Error| NetnsError::Delete {
+            path: path.to_owned(),
+            source,
+        };
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::errno::Errno::EINVAL) => {}
             Err(nix::errno::Errno::ENOENT) => return Ok(false),
@@ -159,18 +173,30 @@ impl Netns {
 
     /// Moves the calling thread into the namespace permanently. Only dedicated threads may call this.
     fn enter(&self) -> Result<(), NetnsError> {
-        setns(&*self.file, CloneFlags::CLONE_NEWNET)
-            .map_err(|errno| NetnsError::Enter { name: self.name.to_string(), source: errno.into() })
+        setns(&*self.file, CloneFlags::CLONE_NEWNET).map_err(|errno| NetnsError::Enter {
+            name: self.name.to_string(),
+            source: errno.into(),
+        })
     }
 
     fn from_file(path: &Path, name: &str) -> Result<Self, NetnsError> {
-        let refused = |source| NetnsError::Open { path: path.to_owned(), source };
+        let refused = |source| NetnsError::Open {
+            path: path.to_owned(),
+            source,
+        };
         let file = File::open(path).map_err(refused)?;
-        let kind = fstatfs(&file).map_err(|errno| refused(errno.into()))?.filesystem_type();
+        let kind = fstatfs(&file)
+            .map_err(|errno| refused(errno.into()))?
+            .filesystem_type();
         if kind != NSFS_MAGIC {
-            return Err(NetnsError::NotANamespace { path: path.to_owned() });
+            return Err(NetnsError::NotANamespace {
+                path: path.to_owned(),
+            });
         }
-        Ok(Self { file: Arc::new(file), name: name.into() })
+        Ok(Self {
+            file: Arc::new(file),
+            name: name.into(),
+        })
     }
 }
 
@@ -187,7 +213,9 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, NetnsErr
             .name("netns".to_owned())
             .spawn_scoped(scope, work)
             .map_err(|source| NetnsError::Create { source })?;
-        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        Ok(thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
 
@@ -199,7 +227,10 @@ mod tests {
     fn open_distinguishes_missing_path_from_regular_file() {
         let missing = Path::new("/run/mesh-no-such-namespace");
         assert!(matches!(Netns::open(missing), Err(NetnsError::Open { .. })));
-        assert!(matches!(Netns::open(Path::new("/proc/version")), Err(NetnsError::NotANamespace { .. })));
+        assert!(matches!(
+            Netns::open(Path::new("/proc/version")),
+            Err(NetnsError::NotANamespace { .. })
+        ));
     }
 }
 
@@ -211,7 +242,9 @@ mod needs_root {
     fn running_code_in_a_namespace_leaves_callers_namespace_unchanged() {
         let netns = Netns::anonymous().unwrap();
         let before = Netns::current().unwrap().id().unwrap();
-        let inside = netns.run(|| Netns::current().map(|here| here.id().unwrap()).unwrap()).unwrap();
+        let inside = netns
+            .run(|| Netns::current().map(|here| here.id().unwrap()).unwrap())
+            .unwrap();
         assert_eq!(inside, netns.id().unwrap());
         assert_ne!(inside, before);
         assert_eq!(Netns::current().unwrap().id().unwrap(), before);
@@ -228,7 +261,10 @@ mod needs_root {
         let path = std::env::temp_dir().join(format!("mesh-netns-test-{}", std::process::id()));
         let made = Netns::create(&path).unwrap();
         assert!(matches!(Netns::create(&path), Err(NetnsError::Exists { .. })));
-        assert_eq!(Netns::open_or_create(&path).unwrap().id().unwrap(), made.id().unwrap());
+        assert_eq!(
+            Netns::open_or_create(&path).unwrap().id().unwrap(),
+            made.id().unwrap()
+        );
         assert!(Netns::delete(&path).unwrap());
         assert!(!Netns::delete(&path).unwrap());
         assert!(!path.exists());

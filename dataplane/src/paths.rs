@@ -69,8 +69,13 @@ impl Paths {
             mtu: u16::try_from(mtu + u32::from(VXLAN_OVERHEAD)).ok(),
             ..PathStatus::default()
         };
-        let known =
-            reconciler.lock().await.tunnel_mtus.iter().map(|(peer, mtu)| (*peer, found(*mtu))).collect();
+        let known = reconciler
+            .lock()
+            .await
+            .tunnel_mtus
+            .iter()
+            .map(|(peer, mtu)| (*peer, found(*mtu)))
+            .collect();
         Self {
             netns: netns.clone(),
             reconciler: Arc::downgrade(reconciler),
@@ -90,18 +95,35 @@ impl Paths {
     /// Returns the IPv4 addresses of the peer nodes in the most recently applied desired state.
     pub fn peers(&self) -> Vec<Ipv4Addr> {
         let state = self.state();
-        let v4 = |peer: &IpAddr| if let IpAddr::V4(peer) = peer { Some(*peer) } else { None };
-        state.iter().flat_map(|state| &state.peers).filter_map(v4).collect()
+        let v4 = |peer: &IpAddr| {
+            if let IpAddr::V4(peer) = peer {
+                Some(*peer)
+            } else {
+                None
+            }
+        };
+        state
+            .iter()
+            .flat_map(|state| &state.peers)
+            .filter_map(v4)
+            .collect()
     }
 
     /// Checks the network path to each peer node once per `period`, most overdue first. Runs until the Tokio task is
     /// aborted.
     pub async fn follow(self: Arc<Self>, period: Duration) {
-        let _ = self.applied.clone().wait_for(|applied| applied.state.is_some()).await;
+        let _ = self
+            .applied
+            .clone()
+            .wait_for(|applied| applied.state.is_some())
+            .await;
         let mut due = BTreeMap::new();
         loop {
             let (peers, now) = (self.peers(), Instant::now());
-            due = peers.iter().map(|peer| (*peer, due.get(peer).copied().unwrap_or(now))).collect();
+            due = peers
+                .iter()
+                .map(|peer| (*peer, due.get(peer).copied().unwrap_or(now)))
+                .collect();
             self.statuses.send_if_modified(|known| {
                 known.extract_if(.., |peer, _| !due.contains_key(peer)).count() > 0
             });
@@ -113,7 +135,11 @@ impl Paths {
                 due.insert(
                     peer,
                     Instant::now()
-                        + if status.faults.is_empty() { period } else { RETRY_INTERVAL.min(period) },
+                        + if status.faults.is_empty() {
+                            period
+                        } else {
+                            RETRY_INTERVAL.min(period)
+                        },
                 );
             }
         }
@@ -132,14 +158,29 @@ impl Paths {
             mtu: uplink.mtu,
         };
         let mut found = check_all(checker, peers).await;
-        found.extend(self.try_without_offload(checker, &name, &found).await.unwrap_or_default());
+        found.extend(
+            self.try_without_offload(checker, &name, &found)
+                .await
+                .unwrap_or_default(),
+        );
         self.try_xdp(checker, uplink.ifindex, &found).await;
         let narrowed = |mtu: u16| (mtu < uplink.mtu).then(|| overlay_mtu(mtu));
-        let mtus = found.iter().filter_map(|(peer, status)| Some((*peer, narrowed(status.mtu?)))).collect();
-        if let Err(error) = self.reconciler.upgrade()?.lock().await.set_tunnel_mtus(mtus).await {
+        let mtus = found
+            .iter()
+            .filter_map(|(peer, status)| Some((*peer, narrowed(status.mtu?))))
+            .collect();
+        if let Err(error) = self
+            .reconciler
+            .upgrade()?
+            .lock()
+            .await
+            .set_tunnel_mtus(mtus)
+            .await
+        {
             tracing::warn!(%error, "cannot set the MTUs of the tunnels to other nodes");
         }
-        self.statuses.send_if_modified(|known| merge_statuses(known, &found));
+        self.statuses
+            .send_if_modified(|known| merge_statuses(known, &found));
         Some(found)
     }
 
@@ -155,8 +196,11 @@ impl Paths {
         uplink: &str,
         found: &PathStatuses,
     ) -> Option<PathStatuses> {
-        let peers: Vec<_> =
-            found.iter().filter(|(_, status)| status.has_bad_checksums()).map(|(peer, _)| *peer).collect();
+        let peers: Vec<_> = found
+            .iter()
+            .filter(|(_, status)| status.has_bad_checksums())
+            .map(|(peer, _)| *peer)
+            .collect();
         let works = self
             .statuses
             .borrow()
@@ -164,7 +208,12 @@ impl Paths {
             .filter(|(peer, _)| !found.contains_key(peer))
             .chain(found)
             .any(|(_, status)| status.has_good_checksums());
-        let set = |on| self.netns.run(|| sys::set_checksum_offload(uplink, on)).ok()?.ok();
+        let set = |on| {
+            self.netns
+                .run(|| sys::set_checksum_offload(uplink, on))
+                .ok()?
+                .ok()
+        };
         if peers.is_empty() || works || self.offload_tested.swap(true, Ordering::Relaxed) || !set(false)? {
             return None;
         }
@@ -176,16 +225,30 @@ impl Paths {
         {
             return Some(with);
         }
-        tracing::warn!(uplink, "NIC corrupts checksums of VXLAN packets; disabled TX checksum offload");
+        tracing::warn!(
+            uplink,
+            "NIC corrupts checksums of VXLAN packets; disabled TX checksum offload"
+        );
         set(false).map(|_| without)
     }
 
     /// Tests whether the NIC can transmit frames with `XDP_TX`, by sending test frames to peer nodes. Disables XDP if
     /// no peer receives a test frame. Does nothing if an earlier call completed the test on the interface `ifindex`.
     async fn try_xdp(&self, checker: Checker<'_>, ifindex: u32, found: &PathStatuses) -> Option<()> {
-        let awaits_test = self.reconciler.upgrade()?.lock().await.xdp_status.borrow().as_ref()?.awaits_test();
-        let peers: Vec<_> =
-            found.iter().filter(|(_, status)| status.faults.is_empty()).map(|(peer, _)| *peer).collect();
+        let awaits_test = self
+            .reconciler
+            .upgrade()?
+            .lock()
+            .await
+            .xdp_status
+            .borrow()
+            .as_ref()?
+            .awaits_test();
+        let peers: Vec<_> = found
+            .iter()
+            .filter(|(_, status)| status.faults.is_empty())
+            .map(|(peer, _)| *peer)
+            .collect();
         if !awaits_test || peers.is_empty() {
             return None;
         }
@@ -205,7 +268,11 @@ impl Paths {
 
 async fn check_all(checker: Checker<'_>, peers: Vec<Ipv4Addr>) -> PathStatuses {
     let check = |peer| async move { (peer, checker.check(peer).await) };
-    stream::iter(peers).map(check).buffer_unordered(MAX_CONCURRENT_CHECKS).collect().await
+    stream::iter(peers)
+        .map(check)
+        .buffer_unordered(MAX_CONCURRENT_CHECKS)
+        .collect()
+        .await
 }
 
 /// Checks the network paths to `peers` after a NIC setting was changed. The change can take the link down for a few
@@ -227,13 +294,22 @@ fn merge_statuses(known: &mut PathStatuses, found: &PathStatuses) -> bool {
     let mut has_changed = false;
     for (peer, status) in found {
         // A failing check is slow, so it can end after a later check that has seen the repair.
-        if known.get(peer).is_some_and(|it| it.checked_at > status.checked_at) {
+        if known
+            .get(peer)
+            .is_some_and(|it| it.checked_at > status.checked_at)
+        {
             continue;
         }
         let before = known.remove(peer).unwrap_or_default();
-        let status =
-            known.entry(*peer).or_insert(PathStatus { mtu: status.mtu.or(before.mtu), ..status.clone() });
-        for fault in status.faults.iter().filter(|fault| !before.faults.contains(fault)) {
+        let status = known.entry(*peer).or_insert(PathStatus {
+            mtu: status.mtu.or(before.mtu),
+            ..status.clone()
+        });
+        for fault in status
+            .faults
+            .iter()
+            .filter(|fault| !before.faults.contains(fault))
+        {
             tracing::warn!(%peer, %fault, "connectivity check of a peer node failed");
         }
         has_changed |= (before.mtu, &before.faults) != (status.mtu, &status.faults);
@@ -250,7 +326,14 @@ mod tests {
         let (peer, start) = (Ipv4Addr::new(192, 0, 2, 2), Instant::now());
         let check = |second, faults| {
             let checked_at = Some(start + Duration::from_secs(second));
-            PathStatuses::from([(peer, PathStatus { faults, checked_at, ..PathStatus::default() })])
+            PathStatuses::from([(
+                peer,
+                PathStatus {
+                    faults,
+                    checked_at,
+                    ..PathStatus::default()
+                },
+            )])
         };
         let mut known = check(1, Vec::new());
         assert!(!merge_statuses(&mut known, &check(0, vec![PathFault::Probes])));

@@ -48,7 +48,10 @@ pub use slice_allocator::SliceAllocator;
 /// Returns the operations that create, recreate or reconfigure interfaces. They must run before the maps are updated.
 pub fn prepare_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<DeviceOperation> {
     let mut operations = Vec::new();
-    if let Some(overlay) = desired.overlay.filter(|overlay| observed.overlay != Some(*overlay)) {
+    if let Some(overlay) = desired
+        .overlay
+        .filter(|overlay| observed.overlay != Some(*overlay))
+    {
         if observed.overlay.is_some() {
             operations.push(DeviceOperation::DeleteOverlay);
         }
@@ -88,12 +91,19 @@ fn conflicting_endpoints<'a>(
     observed: &'a DeviceState,
     desired: &'a DeviceState,
 ) -> impl Iterator<Item = EndpointId> + 'a {
-    let owners_by_interface: BTreeMap<_, _> =
-        desired.endpoints.iter().map(|(id, device)| ((&device.netns, &device.inside), *id)).collect();
+    let owners_by_interface: BTreeMap<_, _> = desired
+        .endpoints
+        .iter()
+        .map(|(id, device)| ((&device.netns, &device.inside), *id))
+        .collect();
     observed.endpoints.iter().filter_map(move |(id, existing)| {
-        let remade = desired.endpoints.get(id).is_some_and(|wanted| existing.must_be_replaced(wanted));
-        let taken =
-            owners_by_interface.get(&(&existing.netns, &existing.inside)).is_some_and(|owner| owner != id);
+        let remade = desired
+            .endpoints
+            .get(id)
+            .is_some_and(|wanted| existing.must_be_replaced(wanted));
+        let taken = owners_by_interface
+            .get(&(&existing.netns, &existing.inside))
+            .is_some_and(|owner| owner != id);
         let orphan = existing.netns.as_os_str().is_empty() && !desired.endpoints.contains_key(id);
         (remade || taken || orphan).then_some(*id)
     })
@@ -119,7 +129,10 @@ pub fn update_maps(
     now: Instant,
 ) -> Result<Vec<MapOperation>, CapacityError> {
     let mut operations = Vec::new();
-    let changed = desired.entries.iter().filter(|(key, value)| observed.entries.get(key) != Some(value));
+    let changed = desired
+        .entries
+        .iter()
+        .filter(|(key, value)| observed.entries.get(key) != Some(value));
     operations.extend(changed.map(|(key, value)| MapOperation::Put(*key, *value)));
 
     let mut indexes = RoundRobinIndexes::new(observed);
@@ -146,7 +159,11 @@ pub fn update_maps(
             slices.release(existing.slice(), now);
         }
     }
-    let gone = replaced.entries.keys().rev().filter(|key| !desired.entries.contains_key(key));
+    let gone = replaced
+        .entries
+        .keys()
+        .rev()
+        .filter(|key| !desired.entries.contains_key(key));
     operations.extend(gone.map(|key| MapOperation::Delete(*key)));
     // A `KeptAddress` map entry redirects traffic from an ended task's IP address to the task's service. Such entries
     // must be deleted before a new endpoint reuses the address, so move these deletions to the front. The other
@@ -193,7 +210,11 @@ fn install(
         slices.allocate(entry.slice_len(), now)
     })?;
     entry.offset = slice.offset;
-    Ok(InstalledFrontend { entry, backends: wanted.backends.clone(), owners: wanted.owners.clone() })
+    Ok(InstalledFrontend {
+        entry,
+        backends: wanted.backends.clone(),
+        owners: wanted.owners.clone(),
+    })
 }
 
 /// Allocator for indexes into the array of round-robin counters. It returns the lowest free index first.
@@ -231,14 +252,30 @@ impl RoundRobinIndexes {
 /// Returns the operations that attach programs, bring interfaces up, and remove unused programs and interfaces.
 /// `observed` is the state after the operations of [`prepare_devices`].
 pub fn finish_devices(observed: &DeviceState, desired: &DeviceState) -> Vec<DeviceOperation> {
-    let mut operations: Vec<_> =
-        desired.attached.difference(&observed.attached).cloned().map(DeviceOperation::Attach).collect();
-    let off =
-        observed.endpoints.iter().filter(|(id, existing)| !existing.up && desired.endpoints.contains_key(id));
+    let mut operations: Vec<_> = desired
+        .attached
+        .difference(&observed.attached)
+        .cloned()
+        .map(DeviceOperation::Attach)
+        .collect();
+    let off = observed
+        .endpoints
+        .iter()
+        .filter(|(id, existing)| !existing.up && desired.endpoints.contains_key(id));
     operations.extend(off.map(|(id, _)| DeviceOperation::SwitchOn(*id)));
-    operations.extend(observed.attached.difference(&desired.attached).cloned().map(DeviceOperation::Detach));
-    let gone: Vec<EndpointId> =
-        observed.endpoints.keys().filter(|id| !desired.endpoints.contains_key(id)).copied().collect();
+    operations.extend(
+        observed
+            .attached
+            .difference(&desired.attached)
+            .cloned()
+            .map(DeviceOperation::Detach),
+    );
+    let gone: Vec<EndpointId> = observed
+        .endpoints
+        .keys()
+        .filter(|id| !desired.endpoints.contains_key(id))
+        .copied()
+        .collect();
     if !gone.is_empty() {
         operations.push(DeviceOperation::DeleteEndpoints(gone));
     }

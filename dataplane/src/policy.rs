@@ -16,7 +16,7 @@ use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_RANGES, PeerKey, PolicyQuery, PortRange,
     RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
 };
-use mesh_policy::{GATEWAY, Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
+use mesh_policy::{DATABASES, GATEWAY, Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
 pub use mesh_policy::{PolicyCount, Verdict};
 use mesh_process::limits::Resource;
 use serde::{Deserialize, Serialize};
@@ -56,10 +56,16 @@ fn scopes(label: Label) -> impl Iterator<Item = Scope> {
 /// Converts `policy` to entries of the `POLICY_RULES` map.
 pub fn entries(policy: &Policy) -> Entries {
     fn entry(entries: &mut Entries, key: RuleKey) -> &mut RuleEntry {
-        entries.entry(key).or_insert(RuleEntry { prefix_len: key.prefix_len, ..RuleEntry::default() })
+        entries.entry(key).or_insert(RuleEntry {
+            prefix_len: key.prefix_len,
+            ..RuleEntry::default()
+        })
     }
     let key = |scope, (peer, bits): ([u8; 64], u32)| RuleKey::new(policy.id, scope, peer_key(&peer), bits);
-    let all_ports = |rule| PortRange { rule, ..PortRange::default() };
+    let all_ports = |rule| PortRange {
+        rule,
+        ..PortRange::default()
+    };
     let mut entries = Entries::new();
     for RuleList { label, rules, audit } in &policy.lists {
         let scope = scope_of(*label);
@@ -70,13 +76,21 @@ pub fn entries(policy: &Policy) -> Entries {
         }
         let mut add = |key, range| push(entry(&mut entries, key), range);
         if scope == Scope::Allow && policy.service != GATEWAY {
-            add(key(scope, Peer::Service(policy.service.clone()).key()), all_ports(SAME_SERVICE));
+            add(
+                key(scope, Peer::Service(policy.service.clone()).key()),
+                all_ports(SAME_SERVICE),
+            );
         }
         for rule in rules.iter() {
             let id = rule_id(rule);
             let range = rule.ports.map_or(all_ports(id), |ports| {
                 let protocol = if ports.udp { UDP } else { TCP };
-                PortRange { rule: id, protocol: protocol.into(), first: ports.first, last: ports.last }
+                PortRange {
+                    rule: id,
+                    protocol: protocol.into(),
+                    first: ports.first,
+                    last: ports.last,
+                }
             });
             if matches!(rule.peer, Peer::Domain(_) | Peer::Subdomains(_)) {
                 add(key(Scope::Domains, rule.peer.key()), range);
@@ -119,11 +133,18 @@ fn changes(old: &Entries, new: &Entries) -> Vec<(RuleKey, Option<RuleEntry>)> {
     let (mut additions, mut removals) = (Vec::new(), Vec::new());
     for (key, wanted) in new.iter().filter(|(key, wanted)| old.get(key) != Some(wanted)) {
         let mut both = *wanted;
-        old.get(key).into_iter().flat_map(used).for_each(|range| push(&mut both, *range));
+        old.get(key)
+            .into_iter()
+            .flat_map(used)
+            .for_each(|range| push(&mut both, *range));
         additions.push((*key, Some(both)));
         removals.extend((both != *wanted).then_some((*key, Some(*wanted))));
     }
-    removals.extend(old.keys().filter(|key| !new.contains_key(key)).map(|key| (*key, None)));
+    removals.extend(
+        old.keys()
+            .filter(|key| !new.contains_key(key))
+            .map(|key| (*key, None)),
+    );
     // The entry with the empty prefix turns enforcement on and off, so it is written last and deleted first.
     additions.sort_by_key(|(key, _)| key.prefix_len == HEADER_BITS);
     removals.sort_by_key(|(key, _)| key.prefix_len != HEADER_BITS);
@@ -138,13 +159,27 @@ pub(crate) fn wanted<'a>(state: &'a DesiredState, whole: &'a DesiredState) -> BT
     let of_ports = of_ports.chain(state.guarded.iter().map(|port| &port.policy));
     // A published port carries only a part of a policy. Collect the local tasks' policies last, so
     // that a complete policy overwrites the partial one.
-    let of_tasks = state.endpoints.values().filter_map(|endpoint| match &endpoint.location {
-        Location::Local(local) => local.policy.as_ref(),
-        Location::Remote(_) => None,
-    });
-    let of_vips = whole.vips.iter().filter_map(|vip| vip.proxied.as_ref()?.policy.as_ref());
-    let of_holds = whole.vips.iter().filter_map(|vip| vip.hold.as_ref()?.policy.as_ref());
-    of_ports.chain(of_vips).chain(of_holds).chain(of_tasks).map(|policy| (policy.id, policy)).collect()
+    let of_tasks = state
+        .endpoints
+        .values()
+        .filter_map(|endpoint| match &endpoint.location {
+            Location::Local(local) => local.policy.as_ref(),
+            Location::Remote(_) => None,
+        });
+    let of_vips = whole
+        .vips
+        .iter()
+        .filter_map(|vip| vip.proxied.as_ref()?.policy.as_ref());
+    let of_holds = whole
+        .vips
+        .iter()
+        .filter_map(|vip| vip.hold.as_ref()?.policy.as_ref());
+    of_ports
+        .chain(of_vips)
+        .chain(of_holds)
+        .chain(of_tasks)
+        .map(|policy| (policy.id, policy))
+        .collect()
 }
 
 /// Reports to `meshctl doctor` which parts of `state` do not fit in the maps of guarded ports.
@@ -186,7 +221,12 @@ pub(crate) struct PolicyMaps {
 impl PolicyMaps {
     pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
         let counters = Hash::open(pins, map::POLICY_COUNTERS)?;
-        Ok(Self { rules: pins.open(map::POLICY_RULES)?, counters, installed: None, writes: 0 })
+        Ok(Self {
+            rules: pins.open(map::POLICY_RULES)?,
+            counters,
+            installed: None,
+            writes: 0,
+        })
     }
 
     pub fn clear_cache(&mut self) {
@@ -200,7 +240,10 @@ impl PolicyMaps {
         if current.policy.as_ref() != Some(policy) {
             let entries = entries(policy);
             self.write(policy.id, &current.entries, &entries)?;
-            *current = Installed { policy: Some(policy.clone()), entries };
+            *current = Installed {
+                policy: Some(policy.clone()),
+                entries,
+            };
         }
         self.installed = Some(installed);
         Ok(())
@@ -224,7 +267,11 @@ impl PolicyMaps {
         for read in &self.rules {
             let (key, entry) = read.map_err(BpfMapError::new("read", map::POLICY_RULES))?;
             let key = RuleKey::from_data(key.prefix_len(), &key.data());
-            installed.entry(key.policy).or_default().entries.insert(key, entry);
+            installed
+                .entry(key.policy)
+                .or_default()
+                .entries
+                .insert(key, entry);
         }
         Ok(installed)
     }
@@ -257,7 +304,11 @@ fn counter_keys(policy: u64, entries: &Entries) -> HashSet<CounterKey> {
             verdict: range.rule,
         }));
         if entry.default != UNRESTRICTED {
-            keys.extend([DENIED, AUDITED].map(|verdict| CounterKey { policy, scope: key.scope, verdict }));
+            keys.extend([DENIED, AUDITED].map(|verdict| CounterKey {
+                policy,
+                scope: key.scope,
+                verdict,
+            }));
         }
     }
     keys
@@ -265,9 +316,16 @@ fn counter_keys(policy: u64, entries: &Entries) -> HashSet<CounterKey> {
 
 /// Returns all verdicts that `list` can produce, with their numbers in the BPF maps.
 fn numbered_verdicts(list: &RuleList) -> impl Iterator<Item = (u32, Verdict)> {
-    let fixed =
-        [(SAME_SERVICE, Verdict::SameService), (AUDITED, Verdict::Audited), (DENIED, Verdict::Denied)];
-    fixed.into_iter().chain(list.rules.iter().map(|rule| (rule_id(rule), Verdict::Allowed(rule.clone()))))
+    let fixed = [
+        (SAME_SERVICE, Verdict::SameService),
+        (AUDITED, Verdict::Audited),
+        (DENIED, Verdict::Denied),
+    ];
+    fixed.into_iter().chain(
+        list.rules
+            .iter()
+            .map(|rule| (rule_id(rule), Verdict::Allowed(rule.clone()))),
+    )
 }
 
 /// Returns the counters of the policies in `state`. Counters of rules without hits are omitted.
@@ -275,10 +333,17 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
     let counters: HashMap<CounterKey, u64> =
         Hash::<CounterKey, u64>::open(pins, map::POLICY_COUNTERS)?.read_all()?;
     let mut counts = Vec::new();
-    for (id, policy) in wanted(state, state).into_iter().filter(|(_, it)| it.service != GATEWAY) {
+    for (id, policy) in wanted(state, state)
+        .into_iter()
+        .filter(|(_, it)| ![GATEWAY, DATABASES].contains(&&*it.service))
+    {
         for list in &policy.lists {
             for (number, verdict) in numbered_verdicts(list) {
-                let key = |scope| CounterKey { policy: id, scope: scope as u32, verdict: number };
+                let key = |scope| CounterKey {
+                    policy: id,
+                    scope: scope as u32,
+                    verdict: number,
+                };
                 // The DNS server can write any value to the map.
                 let count = scopes(list.label)
                     .filter_map(|scope| counters.get(&key(scope)))
@@ -286,7 +351,12 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
                     .fold(0, u64::saturating_add);
                 if count > 0 || matches!(verdict, Verdict::Denied | Verdict::Audited) {
                     let service = policy.service.clone();
-                    counts.push(PolicyCount { service, label: list.label, verdict, count });
+                    counts.push(PolicyCount {
+                        service,
+                        label: list.label,
+                        verdict,
+                        count,
+                    });
                 }
             }
         }
@@ -330,12 +400,19 @@ impl Connection {
     /// are in the order in which the dataplane checks the labels.
     pub fn queries(&self, ipv6: &Settings) -> Vec<(Label, PolicyQuery)> {
         let protocol = if self.udp { UDP } else { TCP }.into();
-        let base =
-            PolicyQuery { endpoint: self.endpoint, port: self.port, protocol, ..PolicyQuery::default() };
+        let base = PolicyQuery {
+            endpoint: self.endpoint,
+            port: self.port,
+            protocol,
+            ..PolicyQuery::default()
+        };
         let between = |src: IpAddr, dst: IpAddr| PolicyQuery {
             src: ipv6.short_form(src).into(),
             dst: ipv6.short_form(dst).into(),
-            ends: Ends { outside: src.into(), node: dst.into() },
+            ends: Ends {
+                outside: src.into(),
+                node: dst.into(),
+            },
             ..base
         };
         let (labels, query): (&[Label], _) = match self.counterpart {
@@ -348,7 +425,18 @@ impl Connection {
                 (&[Label::Egress], between(Ipv4Addr::UNSPECIFIED.into(), address))
             }
         };
-        labels.iter().map(|label| (*label, PolicyQuery { scope: scope_of(*label) as u32, ..query })).collect()
+        labels
+            .iter()
+            .map(|label| {
+                (
+                    *label,
+                    PolicyQuery {
+                        scope: scope_of(*label) as u32,
+                        ..query
+                    },
+                )
+            })
+            .collect()
     }
 }
 
@@ -359,24 +447,34 @@ pub(crate) fn verdicts(
     state: &DesiredState,
     connection: &Connection,
 ) -> io::Result<Vec<(Label, Verdict)>> {
-    let policy = state.endpoints.get(&connection.endpoint).and_then(|endpoint| match &endpoint.location {
-        Location::Local(local) => Some(&local.policy),
-        Location::Remote(_) => None,
-    });
+    let policy = state
+        .endpoints
+        .get(&connection.endpoint)
+        .and_then(|endpoint| match &endpoint.location {
+            Location::Local(local) => Some(&local.policy),
+            Location::Remote(_) => None,
+        });
     let unknown = || io::Error::other("one of the tasks is not in the node's dataplane yet");
     let policy = policy.ok_or_else(unknown)?;
     let run = |(label, query)| match sys::run_query(program.as_fd(), &query)? {
         UNKNOWN_ENDPOINT => Err(unknown()),
         UNRESTRICTED => Ok((label, Verdict::Unrestricted)),
         number => {
-            let mut known = policy.iter().filter_map(|policy| policy.list(label)).flat_map(numbered_verdicts);
+            let mut known = policy
+                .iter()
+                .filter_map(|policy| policy.list(label))
+                .flat_map(numbered_verdicts);
             let (_, verdict) = known
                 .find(|(id, _)| *id == number)
                 .ok_or_else(|| io::Error::other("the network policy is being updated; try again"))?;
             Ok((label, verdict))
         }
     };
-    connection.queries(&state.node.ipv6_settings()).into_iter().map(run).collect()
+    connection
+        .queries(&state.node.ipv6_settings())
+        .into_iter()
+        .map(run)
+        .collect()
 }
 
 #[cfg(test)]
@@ -388,8 +486,16 @@ mod tests {
             return Entries::new();
         }
         let rules = mesh_policy::parse(Label::Clients, text, "").unwrap();
-        let lists = vec![RuleList { label: Label::Clients, rules: rules.into(), audit: false }];
-        entries(&Policy { id: 7, service: "web".to_owned(), lists })
+        let lists = vec![RuleList {
+            label: Label::Clients,
+            rules: rules.into(),
+            audit: false,
+        }];
+        entries(&Policy {
+            id: 7,
+            service: "web".to_owned(),
+            lists,
+        })
     }
 
     /// Returns whether `entries` allow a client to connect to `port`. Assumes that the client's address is in every
@@ -408,7 +514,10 @@ mod tests {
             "10.0.0.0/8:2, 10.0.0.0/16:1",
             "0.0.0.0/0:1, 10.0.0.0/24:3",
         ];
-        for (old, new) in versions.iter().flat_map(|old| versions.map(|new| (clients(old), clients(new)))) {
+        for (old, new) in versions
+            .iter()
+            .flat_map(|old| versions.map(|new| (clients(old), clients(new))))
+        {
             let mut current = old.clone();
             for (key, entry) in changes(&old, &new) {
                 match entry {

@@ -78,7 +78,10 @@ pub struct Applied {
 impl Applied {
     /// Returns the IPv6 settings of `state`, which are zero if IPv6 is off.
     pub fn ipv6_settings(&self) -> Settings {
-        self.state.as_ref().map(|state| state.node.ipv6_settings()).unwrap_or_default()
+        self.state
+            .as_ref()
+            .map(|state| state.node.ipv6_settings())
+            .unwrap_or_default()
     }
 }
 
@@ -187,12 +190,21 @@ impl Reconciler {
             }
             self.left_out.clone_from(&left_out);
         }
-        if self.applied.borrow().state.as_ref().is_some_and(|old| old.node != state.node) {
+        if self
+            .applied
+            .borrow()
+            .state
+            .as_ref()
+            .is_some_and(|old| old.node != state.node)
+        {
             // The host's settings and the cached uplinks depend on the node's address, port and list of uplinks.
             self.clear_cache();
         }
         let services = Arc::new(ServiceNumbers::of(&state));
-        self.applied.send_replace(Applied { state: Some(Arc::new(state)), services });
+        self.applied.send_replace(Applied {
+            state: Some(Arc::new(state)),
+            services,
+        });
         match self.reconcile(None).await {
             Ok(report) => Ok(Report { left_out, ..report }),
             Err(failure) => Err(ApplyErrors { left_out, ..failure }),
@@ -218,7 +230,9 @@ impl Reconciler {
 
     /// Returns whether `event` may affect an uplink.
     pub fn affects_uplinks(&self, event: &NetEvent) -> bool {
-        let Some(state) = self.applied.borrow().state.clone() else { return false };
+        let Some(state) = self.applied.borrow().state.clone() else {
+            return false;
+        };
         let uplinks = &state.node.uplinks;
         match event {
             NetEvent::Link(name) | NetEvent::LinkGone(name) => uplinks.contains(name),
@@ -233,12 +247,17 @@ impl Reconciler {
     /// the most recent desired state.
     pub async fn uplinks_changed(&mut self) -> Result<Report, ApplyErrors> {
         self.cached_interfaces = None;
-        let on_uplinks: BTreeSet<_> =
-            self.attached.iter().filter(|at| at.hook.is_on_uplink()).cloned().collect();
+        let on_uplinks: BTreeSet<_> = self
+            .attached
+            .iter()
+            .filter(|at| at.hook.is_on_uplink())
+            .cloned()
+            .collect();
         // Check which eBPF programs are still attached to the uplink interfaces. An interface that was deleted and
         // recreated has lost its programs.
         let (still_attached, errors) = self.programs.upgrade_links(on_uplinks.clone());
-        self.attached.retain(|at| !on_uplinks.contains(at) || still_attached.contains(at));
+        self.attached
+            .retain(|at| !on_uplinks.contains(at) || still_attached.contains(at));
         if let Some(devices) = &mut self.cached_devices {
             devices.attached.clone_from(&self.attached);
         }
@@ -250,17 +269,29 @@ impl Reconciler {
     /// first desired state has been applied. Continues after errors and returns all of them. Settings that are already
     /// correct cause no netlink notification.
     pub async fn apply_host_settings(&self) -> Vec<DataplaneError> {
-        let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
+        let Some(state) = self.applied.borrow().state.clone() else {
+            return Vec::new();
+        };
         let netlink = self.devices.netlink();
         let sysctls = set_host_sysctls(netlink.netns()).map_err(DataplaneError::from);
-        let mut uplinks = self.cached_interfaces.iter().flat_map(|known| known.uplinks.values());
+        let mut uplinks = self
+            .cached_interfaces
+            .iter()
+            .flat_map(|known| known.uplinks.values());
         let source = uplinks.find_map(|uplink| uplink.ipv6_addresses.first().copied());
-        let route = self.devices.route_to_tasks(&state.node, source).await.map_err(Into::into);
+        let route = self
+            .devices
+            .route_to_tasks(&state.node, source)
+            .await
+            .map_err(Into::into);
         let rule = netlink
             .restrict_port_to_root(Some(state.node.data_path_port), &state.node.uplinks)
             .await
             .map_err(Into::into);
-        [sysctls, route, rule].into_iter().filter_map(Result::err).collect()
+        [sysctls, route, rule]
+            .into_iter()
+            .filter_map(Result::err)
+            .collect()
     }
 
     fn clear_cache(&mut self) {
@@ -272,7 +303,9 @@ impl Reconciler {
     /// Updates the kernel to match the most recent desired state. `part` describes an incremental change to that state.
     /// If it is given, only the changed entries are compared and updated.
     async fn reconcile(&mut self, part: Option<Part>) -> Result<Report, ApplyErrors> {
-        let Some(whole) = self.applied.borrow().state.clone() else { return Ok(Report::default()) };
+        let Some(whole) = self.applied.borrow().state.clone() else {
+            return Ok(Report::default());
+        };
         let (state, replaced) = part.map_or_else(
             || (Arc::clone(&whole), None),
             |part| (Arc::new(part.change.after), Some(part.replaced)),
@@ -286,7 +319,10 @@ impl Reconciler {
         let is_uncached = self.cached_devices.is_none();
         let mut observed = self.observe_devices(&state).await?;
         let mut operations = plan::prepare_devices(&observed, &desired);
-        let first = operations.iter().position(DeviceOperation::creates_endpoint).unwrap_or(operations.len());
+        let first = operations
+            .iter()
+            .position(DeviceOperation::creates_endpoint)
+            .unwrap_or(operations.len());
         let endpoints = operations.split_off(first);
         for operation in operations {
             let done = self.change_device(&operation).await;
@@ -312,15 +348,25 @@ impl Reconciler {
         } else {
             self.devices.indexes().await?
         };
-        let xdp_tested =
-            self.xdp_uplink.filter(|_| self.xdp_status.borrow().as_ref().is_some_and(|it| it.is_tested));
-        let interfaces =
-            HostInterfaces { indexes, xdp_tested, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
+        let xdp_tested = self
+            .xdp_uplink
+            .filter(|_| self.xdp_status.borrow().as_ref().is_some_and(|it| it.is_tested));
+        let interfaces = HostInterfaces {
+            indexes,
+            xdp_tested,
+            tunnel_mtus: self.tunnel_mtus.clone(),
+            ..interfaces
+        };
         // Install the policies first, so that no endpoint or published port refers to a missing policy.
         let policies = crate::policy::wanted(&state, &whole);
         errors.extend(self.install_policies(&policies, &state));
         match self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report) {
-            Ok(()) => errors.extend(self.policies.remove_others(&policies).err().map(DataplaneError::from)),
+            Ok(()) => errors.extend(
+                self.policies
+                    .remove_others(&policies)
+                    .err()
+                    .map(DataplaneError::from),
+            ),
             Err(error) => errors.push(error),
         }
         report.policy_writes = std::mem::take(&mut self.policies.writes);
@@ -346,7 +392,12 @@ impl Reconciler {
             errors.extend(self.delete_unused_namespaces(Some(&whole)));
         }
         errors.extend(self.reserve_ports(&whole).err());
-        errors.extend(self.held_ports.set(&whole.published).err().map(DataplaneError::from));
+        errors.extend(
+            self.held_ports
+                .set(&whole.published)
+                .err()
+                .map(DataplaneError::from),
+        );
         self.attached.clone_from(&observed.attached);
         self.cached_devices = Some(observed);
         if !errors.is_empty() {
@@ -357,9 +408,16 @@ impl Reconciler {
 
     /// Deletes the namespaces of the gateway and the request proxy, unless `state` needs them.
     fn delete_unused_namespaces(&self, state: Option<&DesiredState>) -> Vec<DataplaneError> {
-        let gateway = state.is_none_or(|it| !it.has_gateway()).then(|| gateway_netns(&self.run_dir));
-        let proxy = state.is_none_or(|it| !it.request_proxy).then(|| proxy_netns(&self.run_dir));
-        let errors = gateway.iter().chain(&proxy).filter_map(|path| Netns::delete(path).err());
+        let gateway = state
+            .is_none_or(|it| !it.has_gateway())
+            .then(|| gateway_netns(&self.run_dir));
+        let proxy = state
+            .is_none_or(|it| !it.request_proxy)
+            .then(|| proxy_netns(&self.run_dir));
+        let errors = gateway
+            .iter()
+            .chain(&proxy)
+            .filter_map(|path| Netns::delete(path).err());
         errors.map(|error| DeviceError::from(error).into()).collect()
     }
 
@@ -396,7 +454,11 @@ impl Reconciler {
             let id = operation.endpoint().unwrap_or(0);
             (done.map_err(|error| of_endpoint(id, error)), operation)
         };
-        stream::iter(operations).map(make).buffered(MAX_CONCURRENT_ENDPOINTS).collect().await
+        stream::iter(operations)
+            .map(make)
+            .buffered(MAX_CONCURRENT_ENDPOINTS)
+            .collect()
+            .await
     }
 
     async fn change_device(&mut self, operation: &DeviceOperation) -> Result<(), DataplaneError> {
@@ -406,7 +468,12 @@ impl Reconciler {
             DeviceOperation::AddOverlay(overlay) => devices.add_overlay(*overlay).await?,
             DeviceOperation::AddEncryption => devices.add_encryption().await?,
             DeviceOperation::AddHost => {
-                let has_ipv6 = self.applied.borrow().state.as_ref().is_some_and(|it| it.node.ipv6.is_some());
+                let has_ipv6 = self
+                    .applied
+                    .borrow()
+                    .state
+                    .as_ref()
+                    .is_some_and(|it| it.node.ipv6.is_some());
                 devices.add_host(has_ipv6).await?;
             }
             DeviceOperation::AddDns => devices.add_dns().await?,
@@ -414,7 +481,10 @@ impl Reconciler {
                 devices.add_endpoint(*id, device).await.map_err(named(*id))?;
             }
             DeviceOperation::ConfigureEndpoint(id, device) => {
-                devices.configure_endpoint(*id, device).await.map_err(named(*id))?;
+                devices
+                    .configure_endpoint(*id, device)
+                    .await
+                    .map_err(named(*id))?;
             }
             DeviceOperation::SwitchOn(id) => devices.bring_up_endpoint(*id).await.map_err(named(*id))?,
             DeviceOperation::DeleteEndpoints(ids) => {
@@ -448,7 +518,12 @@ impl Reconciler {
 
     /// Removes the pinned BPF links of the interfaces for which `is_gone` returns true.
     fn unpin(&mut self, is_gone: impl Fn(&str) -> bool) -> Result<(), DataplaneError> {
-        for at in self.pins.attachments()?.into_iter().filter(|at| is_gone(&at.interface)) {
+        for at in self
+            .pins
+            .attachments()?
+            .into_iter()
+            .filter(|at| is_gone(&at.interface))
+        {
             self.programs.detach(&at)?;
         }
         Ok(())
@@ -472,9 +547,18 @@ impl Reconciler {
             Err(error) => errors.push(error.into()),
         }
         errors.extend(
-            self.devices.netlink().restrict_port_to_root(None, &[]).await.err().map(DataplaneError::from),
+            self.devices
+                .netlink()
+                .restrict_port_to_root(None, &[])
+                .await
+                .err()
+                .map(DataplaneError::from),
         );
-        errors.extend(host_interfaces::set_own_number(self.devices.netlink(), None).await.err());
+        errors.extend(
+            host_interfaces::set_own_number(self.devices.netlink(), None)
+                .await
+                .err(),
+        );
         errors.extend(self.reserved_ports.clear());
         errors.extend(self.held_ports.set(&[]).err().map(DataplaneError::from));
         errors.extend(self.pins.remove_all().into_iter().map(DataplaneError::from));
@@ -489,7 +573,10 @@ impl Reconciler {
 }
 
 fn of_endpoint(id: EndpointId, error: DeviceError) -> DataplaneError {
-    DataplaneError::Endpoint { id, source: Box::new(DataplaneError::Device(error)) }
+    DataplaneError::Endpoint {
+        id,
+        source: Box::new(DataplaneError::Device(error)),
+    }
 }
 
 /// Records the result of an interface operation and returns whether it succeeded. A success is applied to the cached
@@ -527,7 +614,9 @@ fn without_encryption(
     devices: &mut DeviceState,
     error: &DataplaneError,
 ) -> Vec<DataplaneError> {
-    devices.attached.retain(|at| at.interface != interface_names::ENCRYPTION);
+    devices
+        .attached
+        .retain(|at| at.interface != interface_names::ENCRYPTION);
     let encrypted = devices.endpoints.keys().filter(|id| {
         state.node.encryption >= Encryption::Sent || state.endpoints.get(*id).is_some_and(|it| it.encrypted)
     });
@@ -537,5 +626,10 @@ fn without_encryption(
             source: std::io::Error::other(error.to_string()),
         })
     };
-    encrypted.map(|id| DataplaneError::Endpoint { id: *id, source: source() }).collect()
+    encrypted
+        .map(|id| DataplaneError::Endpoint {
+            id: *id,
+            source: source(),
+        })
+        .collect()
 }

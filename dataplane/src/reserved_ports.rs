@@ -36,13 +36,19 @@ impl ReservedPorts {
     /// Creates a handle to the reserved ports of the network namespace `netns`. A file in `run_dir` records which ports
     /// the dataplane has reserved.
     pub fn new(netns: &Netns, run_dir: &Path) -> Self {
-        Self { netns: netns.clone(), file: run_dir.join("reserved-ports") }
+        Self {
+            netns: netns.clone(),
+            file: run_dir.join("reserved-ports"),
+        }
     }
 
     /// Returns the egress NAT ports that are also in the kernel's ephemeral port range. With the default range there
     /// are none.
     pub fn overlapping_egress_ports(&self) -> Result<Ports, DataplaneError> {
-        Ok(overlapping_egress_ports(&sysctl::read(&self.netns, EPHEMERAL_RANGE)?))
+        Ok(overlapping_egress_ports(&sysctl::read(
+            &self.netns,
+            EPHEMERAL_RANGE,
+        )?))
     }
 
     /// Reserves `published`, and releases any other ports that the dataplane reserved earlier.
@@ -108,9 +114,15 @@ fn reserve(current: &Ports, added: &Ports, published: &Ports) -> Reservation {
 /// If reserving all these ports would leave the host fewer than [`MIN_HOST_PORTS`] ephemeral ports, returns only the
 /// overlap with egress NAT's preferred range.
 fn overlapping_egress_ports(ephemeral_range: &str) -> Ports {
-    let mut ends = ephemeral_range.split_whitespace().filter_map(|end| end.parse::<u16>().ok());
-    let (Some(from), Some(to)) = (ends.next(), ends.next()) else { return Ports::new() };
-    let overlap: Ports = (from.max(FIRST_OVERFLOW_PORT)..=to).filter(|port| is_node_port(*port)).collect();
+    let mut ends = ephemeral_range
+        .split_whitespace()
+        .filter_map(|end| end.parse::<u16>().ok());
+    let (Some(from), Some(to)) = (ends.next(), ends.next()) else {
+        return Ports::new();
+    };
+    let overlap: Ports = (from.max(FIRST_OVERFLOW_PORT)..=to)
+        .filter(|port| is_node_port(*port))
+        .collect();
     if (from..=to).len() - overlap.len() >= MIN_HOST_PORTS {
         return overlap;
     }
@@ -139,7 +151,11 @@ fn format(ports: &Ports) -> String {
         while let Some(next) = rest.next_if(|next| to.checked_add(1) == Some(*next)) {
             to = next;
         }
-        ranges.push(if from == to { from.to_string() } else { format!("{from}-{to}") });
+        ranges.push(if from == to {
+            from.to_string()
+        } else {
+            format!("{from}-{to}")
+        });
     }
     ranges.join(",") + "\n"
 }
@@ -162,7 +178,10 @@ mod tests {
     #[test]
     fn egress_ports_in_ephemeral_range_are_reserved() {
         assert_eq!(overlapping_egress_ports("32768\t60999"), ports(&[]));
-        assert_eq!(format(&overlapping_egress_ports("1024 65535")), "1024-29999,61000-65535\n");
+        assert_eq!(
+            format(&overlapping_egress_ports("1024 65535")),
+            "1024-29999,61000-65535\n"
+        );
         assert_eq!(format(&overlapping_egress_ports("1024 32000")), "14000-29999\n");
         assert_eq!(format(&overlapping_egress_ports("29998 40000")), "29998-29999\n");
         assert_eq!(overlapping_egress_ports("none"), ports(&[]));
@@ -171,11 +190,29 @@ mod tests {
     #[test]
     fn ports_reserved_by_administrator_stay_reserved() {
         let first = reserve(&ports(&[22, 8080]), &ports(&[]), &ports(&[8080, 9090]));
-        assert_eq!(first, Reservation { setting: ports(&[22, 8080, 9090]), added: ports(&[9090]) });
+        assert_eq!(
+            first,
+            Reservation {
+                setting: ports(&[22, 8080, 9090]),
+                added: ports(&[9090])
+            }
+        );
         let changed_by_hand = ports(&[8080, 9090, 5000]);
         let second = reserve(&changed_by_hand, &first.added, &ports(&[7070]));
-        assert_eq!(second, Reservation { setting: ports(&[5000, 7070, 8080]), added: ports(&[7070]) });
+        assert_eq!(
+            second,
+            Reservation {
+                setting: ports(&[5000, 7070, 8080]),
+                added: ports(&[7070])
+            }
+        );
         let left = reserve(&second.setting, &second.added, &ports(&[]));
-        assert_eq!(left, Reservation { setting: ports(&[5000, 8080]), added: ports(&[]) });
+        assert_eq!(
+            left,
+            Reservation {
+                setting: ports(&[5000, 8080]),
+                added: ports(&[])
+            }
+        );
     }
 }

@@ -64,6 +64,8 @@ pub(crate) fn add_proxy(state: &mut DesiredState, netns: PathBuf) {
         netns,
         ifname: "eth0".to_owned(),
         default_route: true,
+        replies: None,
+        may_use_metadata: false,
         dns_client: None,
         policy: None,
         accepts_ipv6: false,
@@ -93,7 +95,9 @@ struct Port<'a> {
 impl<'a> Port<'a> {
     fn all(state: &'a DesiredState) -> impl Iterator<Item = Self> {
         let by_vip = state.vips.iter().filter_map(|vip| {
-            let (proxied, IpAddr::V4(address)) = (vip.proxied.as_ref()?, vip.address) else { return None };
+            let (proxied, IpAddr::V4(address)) = (vip.proxied.as_ref()?, vip.address) else {
+                return None;
+            };
             state.networks.get(&vip.vni).filter(|network| !network.ingress)?;
             Some(proxied.ports.iter().map(move |port| Self {
                 key: ProxiedKey {
@@ -113,13 +117,20 @@ impl<'a> Port<'a> {
     /// removed port that is still in the proxy's table.
     fn candidates(&self) -> impl Iterator<Item = Be32> {
         let words = [self.key.vni, self.key.address.get(), self.key.port.get().into()];
-        let hash = words.into_iter().fold(fnv1a(self.service), |hash, word| mix(hash ^ word));
+        let hash = words
+            .into_iter()
+            .fold(fnv1a(self.service), |hash, word| mix(hash ^ word));
         (0..16).map(move |attempt| Be32::new(FRONTEND_ALIASES + 1 + mix(hash ^ attempt) % 0x00ff_fffe))
     }
 
     fn target(&self) -> ProxyTarget {
         let ProxiedKey { vni, port, .. } = self.key;
-        ProxyTarget { service: peer_key(&service_key(self.service)), vni, port, reserved: 0 }
+        ProxyTarget {
+            service: peer_key(&service_key(self.service)),
+            vni,
+            port,
+            reserved: 0,
+        }
     }
 }
 
@@ -131,9 +142,18 @@ fn entries(
 ) -> HashMap<ProxiedKey, ProxiedPort> {
     let mut taken: HashSet<_> = old.values().map(|port| port.alias).collect();
     let entry = |port: &Port| {
-        let kept = old.get(&port.key).and_then(|old| port.candidates().find(|alias| *alias == old.alias));
+        let kept = old
+            .get(&port.key)
+            .and_then(|old| port.candidates().find(|alias| *alias == old.alias));
         let alias = kept.or_else(|| port.candidates().find(|alias| taken.insert(*alias)))?;
-        Some((port.key, ProxiedPort { alias, netns, policy: port.policy }))
+        Some((
+            port.key,
+            ProxiedPort {
+                alias,
+                netns,
+                policy: port.policy,
+            },
+        ))
     };
     ports.iter().filter_map(entry).collect()
 }
@@ -146,7 +166,9 @@ pub(crate) fn report_limits(state: &DesiredState) {
                   `mesh.protocol` from some services",
     };
     PORTS.set_owners(
-        Port::all(state).skip(PROXIED_PORTS_LEN as usize).map(|it| format!("service {}", it.service)),
+        Port::all(state)
+            .skip(PROXIED_PORTS_LEN as usize)
+            .map(|it| format!("service {}", it.service)),
     );
 }
 
@@ -163,9 +185,17 @@ pub(crate) struct Steering {
 
 impl Steering {
     pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
-        let (ports, targets) =
-            (Mirror::adopt(pins, map::PROXIED_PORTS)?, Mirror::adopt(pins, map::PROXY_TARGETS)?);
-        Ok(Self { ports, targets, retired: HashMap::new(), device: None, aliases: watch::Sender::default() })
+        let (ports, targets) = (
+            Mirror::adopt(pins, map::PROXIED_PORTS)?,
+            Mirror::adopt(pins, map::PROXY_TARGETS)?,
+        );
+        Ok(Self {
+            ports,
+            targets,
+            retired: HashMap::new(),
+            device: None,
+            aliases: watch::Sender::default(),
+        })
     }
 
     pub fn clear_cache(&mut self) {
@@ -193,8 +223,10 @@ impl Steering {
         let ports: Vec<_> = Port::all(state).take(PROXIED_PORTS_LEN as usize).collect();
         self.set_targets(&ports)?;
         let writes = self.ports.replace(entries(&ports, self.ports.wanted(), netns))?;
-        let callers =
-            indexes.iter().filter(|(_, index)| **index < ALIASED_INTERFACES).filter_map(|(name, index)| {
+        let callers = indexes
+            .iter()
+            .filter(|(_, index)| **index < ALIASED_INTERFACES)
+            .filter_map(|(name, index)| {
                 let id = interface_names::endpoint_of(name)?;
                 let [inbound, outbound] =
                     [INBOUND_ALIASES, OUTBOUND_ALIASES].map(|first| (first | index).into());
@@ -204,15 +236,27 @@ impl Steering {
         let frontends = self.ports.wanted().iter();
         let frontends =
             frontends.map(|(key, it)| ((key.vni, key.address.into(), key.port.get()), it.alias.into()));
-        self.publish(ProxyAliases { callers: callers.collect(), frontends: frontends.collect() });
+        self.publish(ProxyAliases {
+            callers: callers.collect(),
+            frontends: frontends.collect(),
+        });
         Ok(writes > 0)
     }
 
     fn set_targets(&mut self, ports: &[Port]) -> Result<u64, BpfMapError> {
         let mut targets: HashMap<_, _> = ports.iter().map(|port| (port.target(), 0)).collect();
-        let gone = self.targets.wanted().keys().filter(|target| !targets.contains_key(target));
+        let gone = self
+            .targets
+            .wanted()
+            .keys()
+            .filter(|target| !targets.contains_key(target));
         self.retired = gone
-            .map(|target| (*target, self.retired.get(target).copied().unwrap_or_else(Instant::now)))
+            .map(|target| {
+                (
+                    *target,
+                    self.retired.get(target).copied().unwrap_or_else(Instant::now),
+                )
+            })
             .filter(|(_, since)| since.elapsed() < TARGET_LINGER)
             .take(PROXY_TARGETS_LEN as usize - targets.len())
             .collect();
@@ -221,7 +265,8 @@ impl Steering {
     }
 
     fn publish(&self, aliases: ProxyAliases) {
-        self.aliases.send_if_modified(|current| std::mem::replace(current, aliases) != *current);
+        self.aliases
+            .send_if_modified(|current| std::mem::replace(current, aliases) != *current);
     }
 }
 
@@ -231,8 +276,14 @@ mod tests {
 
     #[test]
     fn alias_is_unique_and_stays_with_its_service() {
-        let port =
-            |vni, service| Port { key: ProxiedKey { vni, ..ProxiedKey::default() }, service, policy: 0 };
+        let port = |vni, service| Port {
+            key: ProxiedKey {
+                vni,
+                ..ProxiedKey::default()
+            },
+            service,
+            policy: 0,
+        };
         let key = port(1, "web").key;
         let first = entries(&[port(1, "web")], &HashMap::new(), 0);
         let collided = entries(&[port(1, "web")], &[(port(2, "db").key, first[&key])].into(), 0);

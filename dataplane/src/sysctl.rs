@@ -33,10 +33,14 @@ pub fn write(netns: &Netns, key: &str, value: &str) -> Result<(), SysctlError> {
 /// the first other error.
 pub fn write_existing(netns: &Netns, settings: &[(&str, &str)]) -> Result<(), SysctlError> {
     netns.run(|| {
-        settings.iter().try_for_each(|(key, value)| match write_in_current_netns(key, value) {
-            Err(SysctlError::Refused { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        })
+        settings
+            .iter()
+            .try_for_each(|(key, value)| match write_in_current_netns(key, value) {
+                Err(SysctlError::Refused { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                    Ok(())
+                }
+                other => other,
+            })
     })?
 }
 
@@ -46,14 +50,22 @@ pub fn read(netns: &Netns, key: &str) -> Result<String, SysctlError> {
         let path = path_of(key);
         fs::read_to_string(&path)
             .map(|text| text.trim_end().to_owned())
-            .map_err(|source| SysctlError::Refused { action: "read", path, source })
+            .map_err(|source| SysctlError::Refused {
+                action: "read",
+                path,
+                source,
+            })
     })?
 }
 
 /// Writes a sysctl in the calling thread's namespace.
 fn write_in_current_netns(key: &str, value: &str) -> Result<(), SysctlError> {
     let path = path_of(key);
-    fs::write(&path, value).map_err(|source| SysctlError::Refused { action: "write", path, source })
+    fs::write(&path, value).map_err(|source| SysctlError::Refused {
+        action: "write",
+        path,
+        source,
+    })
 }
 
 /// Returns the path of a sysctl. `/proc/sys/net` always refers to the namespace of the thread that opens it, so `/proc`

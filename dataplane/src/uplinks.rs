@@ -53,11 +53,17 @@ pub async fn find(
     // Fetch only links that have an address. Listing all links is slow, because every task adds veth interfaces.
     let is_relevant = |net: &IpNet| !matches!(net, IpNet::V6(net) if net.addr().is_unicast_link_local());
     for (index, own) in all.iter().filter(|(_, own)| own.iter().any(is_relevant)) {
-        let Some(link) = netlink.link_at(*index).await? else { continue };
+        let Some(link) = netlink.link_at(*index).await? else {
+            continue;
+        };
         let uplink = describe(netlink, &link, own, data_path_addr).await?;
         let has_ipv4 = !uplink.addresses.is_empty();
         let has_tunnels = own.iter().any(|net| net.addr() == data_path_addr);
-        let is_wanted = if chosen.is_empty() { is_public(&link) } else { chosen.contains(&link.name) };
+        let is_wanted = if chosen.is_empty() {
+            is_public(&link)
+        } else {
+            chosen.contains(&link.name)
+        };
         if !has_tunnels && !(is_wanted && (has_ipv4 || !uplink.ipv6_addresses.is_empty())) {
             continue;
         }
@@ -76,7 +82,13 @@ pub async fn find(
         }
     }
     let path_mtu = mtus.first().copied().unwrap_or(DEFAULT_MTU);
-    Ok(Uplinks { names: names.into_iter().collect(), addresses, ipv6_addresses, path_mtu, left_out })
+    Ok(Uplinks {
+        names: names.into_iter().collect(),
+        addresses,
+        ipv6_addresses,
+        path_mtu,
+        left_out,
+    })
 }
 
 /// Returns the addresses that the node has through routes of the type `local`, with their interface indexes. Google
@@ -119,7 +131,13 @@ pub(crate) async fn read(
     link: &Link,
     data_path_addr: IpAddr,
 ) -> Result<Uplink, NetlinkError> {
-    describe(netlink, link, &netlink.addresses(&link.name).await?, data_path_addr).await
+    describe(
+        netlink,
+        link,
+        &netlink.addresses(&link.name).await?,
+        data_path_addr,
+    )
+    .await
 }
 
 async fn describe(
@@ -140,7 +158,11 @@ async fn describe(
         ipv6_addresses,
         ifindex: link.index,
         mac: link.mac.map_or([0; 6], |mac| mac.0),
-        mtu: if is_loopback { DEFAULT_MTU } else { u16::try_from(link.mtu).unwrap_or(u16::MAX) },
+        mtu: if is_loopback {
+            DEFAULT_MTU
+        } else {
+            u16::try_from(link.mtu).unwrap_or(u16::MAX)
+        },
         addresses: usable.clone().map(Ipv4Net::addr).collect(),
         subnets: usable.map(Ipv4Net::trunc).collect(),
         is_raw_ip: link.is_raw_ip,

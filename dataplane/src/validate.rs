@@ -63,15 +63,25 @@ pub struct Problem {
 impl Problem {
     fn new(subject: Subject, field: &str, reason: &dyn fmt::Display) -> Self {
         let dot = if field.is_empty() { "" } else { "." };
-        let endpoint = if let Subject::Endpoint(id) = subject { Some(id) } else { None };
-        Self { field: format!("{subject}{dot}{field}"), reason: reason.to_string(), endpoint }
+        let endpoint = if let Subject::Endpoint(id) = subject {
+            Some(id)
+        } else {
+            None
+        };
+        Self {
+            field: format!("{subject}{dot}{field}"),
+            reason: reason.to_string(),
+            endpoint,
+        }
     }
 }
 
 /// Reads a desired state from a JSON file and validates it.
 pub fn read_state(path: &Path) -> Result<DesiredState, StateFileError> {
-    let text =
-        fs::read_to_string(path).map_err(|source| StateFileError::Read { path: path.to_owned(), source })?;
+    let text = fs::read_to_string(path).map_err(|source| StateFileError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
     let mut reader = serde_json::Deserializer::from_str(&text);
     let state: DesiredState =
         serde_path_to_error::deserialize(&mut reader).map_err(|error| StateFileError::Parse {
@@ -79,7 +89,10 @@ pub fn read_state(path: &Path) -> Result<DesiredState, StateFileError> {
             field: error.path().to_string(),
             source: error.into_inner(),
         })?;
-    validate(&state).map_err(|source| StateFileError::Invalid { path: path.to_owned(), source })?;
+    validate(&state).map_err(|source| StateFileError::Invalid {
+        path: path.to_owned(),
+        source,
+    })?;
     Ok(state)
 }
 
@@ -89,7 +102,13 @@ pub fn validate(state: &DesiredState) -> Result<(), InvalidState> {
     if found.is_empty() && conflicts.is_empty() {
         Ok(())
     } else {
-        Err(InvalidState(found.into_iter().chain(conflicts).map(|(_, problem)| problem).collect()))
+        Err(InvalidState(
+            found
+                .into_iter()
+                .chain(conflicts)
+                .map(|(_, problem)| problem)
+                .collect(),
+        ))
     }
 }
 
@@ -119,7 +138,9 @@ pub fn remove_invalid(state: &mut DesiredState) -> Result<Vec<Problem>, InvalidS
 
 fn remove(state: &mut DesiredState, subjects: &BTreeSet<Subject>) {
     let is_bad = |subject| subjects.contains(&subject);
-    state.peers.retain(|peer| !is_bad(Subject::Peers) || peer.is_ipv4());
+    state
+        .peers
+        .retain(|peer| !is_bad(Subject::Peers) || peer.is_ipv4());
     state.networks.retain(|vni, _| !is_bad(Subject::Network(*vni)));
     for subject in subjects {
         if let Subject::Endpoint(id) = subject {
@@ -130,14 +151,23 @@ fn remove(state: &mut DesiredState, subjects: &BTreeSet<Subject>) {
         vip.backends.retain(|id| !is_bad(Subject::VipBackend(index, *id)));
     }
     for (index, port) in state.published.iter_mut().enumerate() {
-        port.backends.retain(|id| !is_bad(Subject::PublishedBackend(index, *id)));
+        port.backends
+            .retain(|id| !is_bad(Subject::PublishedBackend(index, *id)));
     }
     let mut index = 0..;
-    state.vips.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Vip(index))));
+    state
+        .vips
+        .retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Vip(index))));
     let mut index = 0..;
-    state.published.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Published(index))));
+    state.published.retain(|_| {
+        index
+            .next()
+            .is_none_or(|index| !is_bad(Subject::Published(index)))
+    });
     let mut index = 0..;
-    state.kept_addresses.retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Kept(index))));
+    state
+        .kept_addresses
+        .retain(|_| index.next().is_none_or(|index| !is_bad(Subject::Kept(index))));
 }
 
 type Addresses = BTreeMap<(Vni, IpAddr), EndpointId>;
@@ -209,7 +239,8 @@ impl Problems {
     /// interface name as an earlier entry of the desired state.
     fn require_free(&mut self, free: bool, subject: Subject, field: &str, reason: impl fmt::Display) {
         if !free {
-            self.conflicts.push((subject, Problem::new(subject, field, &reason)));
+            self.conflicts
+                .push((subject, Problem::new(subject, field, &reason)));
         }
     }
 
@@ -221,7 +252,12 @@ impl Problems {
             "data_path_addr",
             "must be an IPv4 address",
         );
-        self.require(node.data_path_port != 0, Subject::Node, "data_path_port", "must not be 0");
+        self.require(
+            node.data_path_port != 0,
+            Subject::Node,
+            "data_path_port",
+            "must not be 0",
+        );
         self.require(
             !node.uplinks.is_empty(),
             Subject::Node,
@@ -276,12 +312,27 @@ impl Problems {
 
     fn address(&mut self, state: &DesiredState, subject: Subject, vni: Vni, address: IpAddr) {
         let Some(network) = state.networks.get(&vni) else {
-            return self.require(false, subject, "vni", format_args!("network {vni} does not exist"));
+            return self.require(
+                false,
+                subject,
+                "vni",
+                format_args!("network {vni} does not exist"),
+            );
         };
         let inside = network.subnet.contains(&address);
-        self.require(inside, subject, "address", format_args!("{address} is not in {}", network.subnet));
+        self.require(
+            inside,
+            subject,
+            "address",
+            format_args!("{address} is not in {}", network.subnet),
+        );
         let free = network.gateway != address;
-        self.require(free, subject, "address", format_args!("{address} is the network's gateway"));
+        self.require(
+            free,
+            subject,
+            "address",
+            format_args!("{address} is the network's gateway"),
+        );
     }
 
     fn local<'a>(
@@ -291,13 +342,33 @@ impl Problems {
         interfaces: &mut BTreeSet<(&'a Path, &'a str)>,
         clients: &mut BTreeSet<Ipv4Addr>,
     ) {
-        self.require(is_interface(&local.ifname), subject, "ifname", "is not a valid interface name");
+        self.require(
+            is_interface(&local.ifname),
+            subject,
+            "ifname",
+            "is not a valid interface name",
+        );
         let fresh = interfaces.insert((&local.netns, &local.ifname));
-        self.require_free(fresh, subject, "ifname", "is already used by another endpoint in this namespace");
+        self.require_free(
+            fresh,
+            subject,
+            "ifname",
+            "is already used by another endpoint in this namespace",
+        );
         if let Some(client) = local.dns_client {
-            self.require(DNS_CLIENTS.contains(&client), subject, "dns_client", "is not in 198.18.0.0/15");
+            self.require(
+                DNS_CLIENTS.contains(&client),
+                subject,
+                "dns_client",
+                "is not in 198.18.0.0/15",
+            );
             let fresh = clients.insert(client);
-            self.require_free(fresh, subject, "dns_client", "is already used by another endpoint");
+            self.require_free(
+                fresh,
+                subject,
+                "dns_client",
+                "is already used by another endpoint",
+            );
         }
     }
 
@@ -320,7 +391,12 @@ impl Problems {
             self.address(state, subject, vip.vni, vip.address);
             let fresh = seen.insert((vip.vni, vip.address));
             self.require_free(fresh, subject, "address", "is already used by another VIP");
-            self.backends(state, |id| Subject::VipBackend(index, id), &vip.backends, Some(vip.vni));
+            self.backends(
+                state,
+                |id| Subject::VipBackend(index, id),
+                &vip.backends,
+                Some(vip.vni),
+            );
             let free = !addresses.contains_key(&(vip.vni, vip.address));
             self.require_free(free, subject, "address", "is already used by an endpoint");
         }
@@ -332,7 +408,12 @@ impl Problems {
             let subject = Subject::Published(index);
             let fresh = seen.insert((port.published, port.protocol));
             self.require_free(fresh, subject, "published", "is published twice");
-            self.backends(state, |id| Subject::PublishedBackend(index, id), &port.backends, None);
+            self.backends(
+                state,
+                |id| Subject::PublishedBackend(index, id),
+                &port.backends,
+                None,
+            );
         }
     }
 
@@ -356,7 +437,12 @@ impl Problems {
     ) {
         for id in backends {
             let (endpoint, subject) = (state.endpoints.get(id), subject(*id));
-            self.require(endpoint.is_some(), subject, "", format_args!("endpoint {id} does not exist"));
+            self.require(
+                endpoint.is_some(),
+                subject,
+                "",
+                format_args!("endpoint {id} does not exist"),
+            );
             let elsewhere = endpoint.is_some_and(|endpoint| vni.is_some_and(|vni| vni != endpoint.vni));
             self.require(
                 !elsewhere,
@@ -373,7 +459,9 @@ fn is_interface(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= IFNAME_MAX
         && !matches!(name, "." | "..")
-        && name.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':'))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':'))
 }
 
 #[cfg(test)]
@@ -398,20 +486,36 @@ mod tests {
         let mut state = good.clone();
         state.peers.insert("::1".parse().unwrap());
         let endpoint = state.endpoints[&2].clone();
-        state
-            .endpoints
-            .insert(9, Endpoint { location: Location::Remote("::1".parse().unwrap()), ..endpoint });
+        state.endpoints.insert(
+            9,
+            Endpoint {
+                location: Location::Remote("::1".parse().unwrap()),
+                ..endpoint
+            },
+        );
         state.vips[0].backends.insert(9);
         let reported = remove_invalid(&mut state).unwrap();
         assert_eq!(state, good, "{reported:?}");
-        assert!(reported.iter().any(|problem| problem.endpoint == Some(9)), "{reported:?}");
+        assert!(
+            reported.iter().any(|problem| problem.endpoint == Some(9)),
+            "{reported:?}"
+        );
         let mut state = good.clone();
-        let taken = Endpoint { vni: 7, ..state.endpoints[&1].clone() };
+        let taken = Endpoint {
+            vni: 7,
+            ..state.endpoints[&1].clone()
+        };
         state.endpoints.insert(0, taken);
         remove_invalid(&mut state).unwrap();
-        assert_eq!(state, good, "an invalid endpoint must not displace a valid one with the same interface");
+        assert_eq!(
+            state, good,
+            "an invalid endpoint must not displace a valid one with the same interface"
+        );
         state.node.uplinks.clear();
-        assert!(remove_invalid(&mut state).is_err(), "a node without uplinks must be an error");
+        assert!(
+            remove_invalid(&mut state).is_err(),
+            "a node without uplinks must be an error"
+        );
     }
 
     #[test]
@@ -422,13 +526,22 @@ mod tests {
                 |s| s.node.data_path_addr = "::1".parse().unwrap(),
                 "node.data_path_addr: must be an IPv4 address",
             ),
-            (|s| s.node.data_path_port = 0, "node.data_path_port: must not be 0"),
-            (|s| s.node.uplinks.clear(), "node.uplinks: must contain at least one interface"),
+            (
+                |s| s.node.data_path_port = 0,
+                "node.data_path_port: must not be 0",
+            ),
+            (
+                |s| s.node.uplinks.clear(),
+                "node.uplinks: must contain at least one interface",
+            ),
             (
                 |s| s.node.uplinks[0] = "eth0/..".to_owned(),
                 "node.uplinks: \"eth0/..\" is not a valid interface name",
             ),
-            (|s| s.networks.get_mut(&4097).unwrap().mtu = 500, "networks.4097.mtu: is less than 576"),
+            (
+                |s| s.networks.get_mut(&4097).unwrap().mtu = 500,
+                "networks.4097.mtu: is less than 576",
+            ),
             (
                 |s| s.networks.get_mut(&4097).unwrap().gateway = "10.0.2.1".parse().unwrap(),
                 "networks.4097.gateway: is not in the subnet",
@@ -456,19 +569,34 @@ mod tests {
                 |s| s.endpoints.get_mut(&2).unwrap().address = "10.0.1.3".parse().unwrap(),
                 "endpoints.2.address: is already used by endpoint 1",
             ),
-            (|s| s.peers.clear(), "endpoints.2.location: is not the address of a known peer"),
+            (
+                |s| s.peers.clear(),
+                "endpoints.2.location: is not the address of a known peer",
+            ),
             (
                 |s| local(s).dns_client = Some(Ipv4Addr::new(10, 0, 0, 1)),
                 "endpoints.1.dns_client: is not in 198.18.0.0/15",
             ),
-            (|s| local(s).ifname = String::new(), "endpoints.1.ifname: is not a valid interface name"),
+            (
+                |s| local(s).ifname = String::new(),
+                "endpoints.1.ifname: is not a valid interface name",
+            ),
             (
                 |s| s.vips[0].address = "10.0.1.4".parse().unwrap(),
                 "vips[0].address: is already used by an endpoint",
             ),
-            (|s| s.vips.push(s.vips[0].clone()), "vips[1].address: is already used by another VIP"),
-            (|s| assert!(s.vips[0].backends.insert(9)), "vips[0].backends: endpoint 9 does not exist"),
-            (|s| s.published.push(s.published[0].clone()), "published[1].published: is published twice"),
+            (
+                |s| s.vips.push(s.vips[0].clone()),
+                "vips[1].address: is already used by another VIP",
+            ),
+            (
+                |s| assert!(s.vips[0].backends.insert(9)),
+                "vips[0].backends: endpoint 9 does not exist",
+            ),
+            (
+                |s| s.published.push(s.published[0].clone()),
+                "published[1].published: is published twice",
+            ),
         ];
         for (edit, expected) in cases {
             let mut state = example();
@@ -504,10 +632,18 @@ mod tests {
             refuse(&good.replace("\"published\": 8080", "\"published\": 0")),
             "FILE: published[0].published: invalid value: integer `0`, expected a nonzero u16 at line 29 column 20"
         );
-        assert_eq!(refuse(&good.replace("4789", "0")), "FILE: node.data_path_port: must not be 0");
+        assert_eq!(
+            refuse(&good.replace("4789", "0")),
+            "FILE: node.data_path_port: must not be 0"
+        );
         fs::write(&path, good).unwrap();
         assert_eq!(read_state(&path).unwrap(), example());
         fs::remove_file(&path).unwrap();
-        assert!(read_state(&path).unwrap_err().to_string().starts_with("cannot read /"));
+        assert!(
+            read_state(&path)
+                .unwrap_err()
+                .to_string()
+                .starts_with("cannot read /")
+        );
     }
 }

@@ -47,7 +47,11 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
     };
     let vips = state.vips.iter().map(|vip| VipView {
         network: Some(vip.vni),
-        network_name: state.networks.get(&vip.vni).map(|network| network.name.clone()).unwrap_or_default(),
+        network_name: state
+            .networks
+            .get(&vip.vni)
+            .map(|network| network.name.clone())
+            .unwrap_or_default(),
         address: Some(vip.address),
         port: None,
         service: vip.service.clone(),
@@ -74,5 +78,10 @@ fn backend(state: &DesiredState, id: EndpointId) -> Option<BackendView> {
         Location::Local(_) => None,
         Location::Remote(node) => Some(node),
     };
-    Some(BackendView { endpoint: id, task: endpoint.task.clone(), address: endpoint.address, node })
+    Some(BackendView {
+        endpoint: id,
+        task: endpoint.task.clone(),
+        address: endpoint.address,
+        node,
+    })
 }

@@ -89,21 +89,40 @@ pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         ("service creates, 16 clients", medians(|round| round.parallel)),
         ("service removals, 1 client", medians(|round| round.removes)),
     ] {
-        rows.push(Row::new(what, &format!("{theirs:.0}"), ours, "/s", AtLeast(theirs)));
+        rows.push(Row::new(
+            what,
+            &format!("{theirs:.0}"),
+            ours,
+            "/s",
+            AtLeast(theirs),
+        ));
     }
     let [ours, theirs] = medians(|round| round.list);
     let what = format!("GET /services, {} services", SERIAL + PARALLEL);
-    rows.push(Row::new(&what, &format!("{theirs:.1}"), ours, "ms", AtMost(theirs)));
+    rows.push(Row::new(
+        &what,
+        &format!("{theirs:.1}"),
+        ours,
+        "ms",
+        AtMost(theirs),
+    ));
     for ((size, ours), theirs) in SIZES.into_iter().zip(&mesh_costs).zip(&swarm_costs) {
-        let (what, reference) =
-            (format!("CPU time per create, {size} services"), format!("{:.2}", theirs.cpu));
+        let (what, reference) = (
+            format!("CPU time per create, {size} services"),
+            format!("{:.2}", theirs.cpu),
+        );
         rows.push(if size == SIZES[0] {
             Row::without_target(&what, &reference, ours.cpu, "ms")
         } else {
             Row::new(&what, &reference, ours.cpu, "ms", AtMost(1.2 * mesh_costs[0].cpu))
         });
         let what = format!("disk writes per create, {size} services");
-        rows.push(Row::without_target(&what, &format!("{:.1}", theirs.written), ours.written, "KB"));
+        rows.push(Row::without_target(
+            &what,
+            &format!("{:.1}", theirs.written),
+            ours.written,
+            "KB",
+        ));
     }
     Ok(())
 }
@@ -140,7 +159,12 @@ fn round(socket: &Path) -> Result<Round, BenchError> {
     let started = Instant::now();
     remove(socket, &ids)?;
     let removes = f64::from(SERIAL + PARALLEL) / started.elapsed().as_secs_f64();
-    Ok(Round { serial, parallel, list: median_f64(lists.into_iter()), removes })
+    Ok(Round {
+        serial,
+        parallel,
+        list: median_f64(lists.into_iter()),
+        removes,
+    })
 }
 
 /// Returns the average cost of creating one service. The created services are removed regularly to keep the number of
@@ -164,13 +188,20 @@ fn usage(processes: &[Pid]) -> Result<Cost, BenchError> {
     for pid in processes {
         total.cpu += Duration::from(clock_getcpuclockid(*pid)?.now()?).as_secs_f64() * 1e3;
         let counters = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-        let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-        total.written += bytes.ok_or("the kernel does not report write_bytes")?.parse::<f64>()? / 1e3;
+        let bytes = counters
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "));
+        total.written += bytes
+            .ok_or("the kernel does not report write_bytes")?
+            .parse::<f64>()?
+            / 1e3;
     }
     Ok(total)
 }
 
 /// Returns the process that listens on a Unix socket.
 fn listener_pid(socket: &Path) -> Result<Pid, BenchError> {
-    Ok(Pid::from_raw(getsockopt(&UnixStream::connect(socket)?, sockopt::PeerCredentials)?.pid()))
+    Ok(Pid::from_raw(
+        getsockopt(&UnixStream::connect(socket)?, sockopt::PeerCredentials)?.pid(),
+    ))
 }

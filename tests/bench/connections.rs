@@ -25,12 +25,20 @@ const MAX_POLLS: u32 = 40;
 
 /// Returns the CPU time in microseconds of the process `pid`, and that of its garbage collector.
 fn cpu(pid: i32) -> Result<[f64; 2], BenchError> {
-    let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten().map(|entry| entry.path());
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?
+        .flatten()
+        .map(|entry| entry.path());
     let thread = threads.find(|it| fs::read_to_string(it.join("comm")).is_ok_and(|name| name == "flow-gc\n"));
-    let times = fs::read_to_string(thread.ok_or("meshd has no thread named flow-gc")?.join("schedstat"))?;
+    let times = fs::read_to_string(
+        thread
+            .ok_or("meshd has no thread named flow-gc")?
+            .join("schedstat"),
+    )?;
     let collector = Duration::from_nanos(times.split(' ').next().unwrap_or_default().parse()?);
-    Ok([clock_getcpuclockid(Pid::from_raw(pid))?.now()?.into(), collector]
-        .map(|it: Duration| it.as_secs_f64() * 1e6))
+    Ok(
+        [clock_getcpuclockid(Pid::from_raw(pid))?.now()?.into(), collector]
+            .map(|it: Duration| it.as_secs_f64() * 1e6),
+    )
 }
 
 /// Returns the [`cpu`] times that one connection adds to those of an idle meshd.
@@ -43,7 +51,9 @@ fn daemon_cost() -> Result<[f64; 2], BenchError> {
     let poll_expired = || -> Result<f64, BenchError> {
         std::thread::sleep(POLL);
         let counters = lab.client(1)?.get("/mesh/v1/counters")?.json()?;
-        Ok(counters["FlowsExpired"].as_f64().ok_or("the counters lack FlowsExpired")?)
+        Ok(counters["FlowsExpired"]
+            .as_f64()
+            .ok_or("the counters lack FlowsExpired")?)
     };
     let begun = Instant::now();
     let before = cpu(pid)?;
@@ -74,19 +84,37 @@ fn daemon_cost() -> Result<[f64; 2], BenchError> {
 /// Adds meshd's CPU time to that of the client, the server and the kernel, and compares the sum with other systems.
 pub fn cpu_with_meshd(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let [daemon, collector] = daemon_cost()?;
-    rows.push(Row::new("garbage collection", "", collector, "µs", Target::AtMost(10.0)));
+    rows.push(Row::new(
+        "garbage collection",
+        "",
+        collector,
+        "µs",
+        Target::AtMost(10.0),
+    ));
     rows.push(Row::without_target("all of meshd", "", daemon, "µs"));
     on_one_cpu(async {
         let systems = Systems::start(&["iptables"]).await?;
         // A node that forwards a connection to a remote backend collects a third entry.
-        for (it, daemons) in systems.comparisons.iter().zip([daemon, daemon + collector / 2.0, daemon]) {
-            let Some((other, _)) = it.others.first() else { continue };
+        for (it, daemons) in systems
+            .comparisons
+            .iter()
+            .zip([daemon, daemon + collector / 2.0, daemon])
+        {
+            let Some((other, _)) = it.others.first() else {
+                continue;
+            };
             let reached = rates(&it.paths(), Load::Connections)?;
             let time = |path: usize| 1e6 / reached[0].rate / reached[path].ratio;
             let theirs = time(1 + it.ours.len());
             let others = format!("without mesh {:.0}, {other} {theirs:.0}", time(0));
             for (path, (what, _)) in (1..).zip(&it.ours) {
-                rows.push(Row::new(what, &others, time(path) + daemons, "µs", Target::AtMost(theirs)));
+                rows.push(Row::new(
+                    what,
+                    &others,
+                    time(path) + daemons,
+                    "µs",
+                    Target::AtMost(theirs),
+                ));
             }
         }
         Ok(())

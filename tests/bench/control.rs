@@ -48,7 +48,13 @@ pub fn one_manager(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     lists(&lab, rows)?;
     rows.push(Row::new("meshd memory, idle", "", idle, "MiB", AtMost(30.0)));
     let full = lab.memory(1)?;
-    rows.push(Row::new("meshd memory, 2,108 services", "137–151", full, "MiB", AtMost(80.0)));
+    rows.push(Row::new(
+        "meshd memory, 2,108 services",
+        "137–151",
+        full,
+        "MiB",
+        AtMost(80.0),
+    ));
     Ok(())
 }
 
@@ -88,11 +94,22 @@ pub fn tasks(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         spec["EndpointSpec"] = json!({ "Ports": ports });
         let begun = Instant::now();
         let made = client.post("/services/create", &spec)?.json()?;
-        let id = made["ID"].as_str().ok_or("the response has no service ID")?.to_owned();
+        let id = made["ID"]
+            .as_str()
+            .ok_or("the response has no service ID")?
+            .to_owned();
         wait_running(&mut client, &id, 20)?;
-        rows.push(Row::new(what, reference, begun.elapsed().as_secs_f64(), "s", AtMost(1.0)));
+        rows.push(Row::new(
+            what,
+            reference,
+            begun.elapsed().as_secs_f64(),
+            "s",
+            AtMost(1.0),
+        ));
         client.delete(&format!("/services/{id}"))?.json()?;
-        wait("the tasks to be removed", || Ok(tasks_of(&mut client, &id)?.is_empty().then_some(())))?;
+        wait("the tasks to be removed", || {
+            Ok(tasks_of(&mut client, &id)?.is_empty().then_some(()))
+        })?;
     }
     Ok(())
 }
@@ -122,16 +139,32 @@ fn creates(lab: &Lab, node: u8, rows: &mut Vec<Row>) -> Result<(), BenchError> {
     }
     let spread = |rates: &mut Vec<f64>| {
         rates.sort_by(f64::total_cmp);
-        (rates[rates.len() / 2], format!("{:.0}–{:.0}", rates[0], rates[rates.len() - 1]))
+        (
+            rates[rates.len() / 2],
+            format!("{:.0}–{:.0}", rates[0], rates[rates.len() - 1]),
+        )
     };
     let (rate, range) = spread(&mut serial);
     rows.push(
-        Row::new("service creates, 1 client", "360–530", rate, "/s", AtLeast(SWARM_SERIAL_RATE)).with(&range),
+        Row::new(
+            "service creates, 1 client",
+            "360–530",
+            rate,
+            "/s",
+            AtLeast(SWARM_SERIAL_RATE),
+        )
+        .with(&range),
     );
     let (rate, range) = spread(&mut parallel);
     rows.push(
-        Row::new("service creates, 16 clients", "680–1,040", rate, "/s", AtLeast(SWARM_PARALLEL_RATE))
-            .with(&range),
+        Row::new(
+            "service creates, 16 clients",
+            "680–1,040",
+            rate,
+            "/s",
+            AtLeast(SWARM_PARALLEL_RATE),
+        )
+        .with(&range),
     );
     Ok(())
 }
@@ -139,18 +172,29 @@ fn creates(lab: &Lab, node: u8, rows: &mut Vec<Row>) -> Result<(), BenchError> {
 /// Creates `count` services with zero replicas. `clients` is the number of concurrent clients, each with its own
 /// connection. Returns the IDs of the services and the number of services created per second.
 pub fn create(socket: &Path, count: u32, clients: u32) -> Result<(Vec<String>, f64), BenchError> {
-    let open: Vec<Client> = (0..clients).map(|_| Client::open(socket, TIMEOUT)).collect::<Result<_, _>>()?;
+    let open: Vec<Client> = (0..clients)
+        .map(|_| Client::open(socket, TIMEOUT))
+        .collect::<Result<_, _>>()?;
     let work = |mut client: Client| -> Result<Vec<String>, BenchError> {
         let create = |_| {
             let created = client.post("/services/create", &service(0))?.json()?;
-            Ok(created["ID"].as_str().ok_or("the response has no service ID")?.to_owned())
+            Ok(created["ID"]
+                .as_str()
+                .ok_or("the response has no service ID")?
+                .to_owned())
         };
         (0..count / clients).map(create).collect()
     };
     let begun = Instant::now();
     let ids: Result<Vec<_>, BenchError> = thread::scope(|scope| {
-        let threads: Vec<_> = open.into_iter().map(|client| scope.spawn(move || work(client))).collect();
-        threads.into_iter().map(|thread| thread.join().map_err(|_| "a client panicked")?).collect()
+        let threads: Vec<_> = open
+            .into_iter()
+            .map(|client| scope.spawn(move || work(client)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| "a client panicked")?)
+            .collect()
     });
     let rate = f64::from(count / clients * clients) / begun.elapsed().as_secs_f64();
     Ok((ids?.concat(), rate))
@@ -177,7 +221,13 @@ fn lists(lab: &Lab, rows: &mut Vec<Row>) -> Result<(), BenchError> {
             eprintln!("    {count} services in {} bytes", answer.body.len());
         }
     }
-    rows.push(Row::new("GET /services, 2,108 services", "37–50", millis(median(&asked)), "ms", AtMost(37.0)));
+    rows.push(Row::new(
+        "GET /services, 2,108 services",
+        "37–50",
+        millis(median(&asked)),
+        "ms",
+        AtMost(37.0),
+    ));
     let mut listed = Vec::new();
     for _ in 0..10 {
         let begun = Instant::now();
@@ -185,7 +235,13 @@ fn lists(lab: &Lab, rows: &mut Vec<Row>) -> Result<(), BenchError> {
         listed.push(begun.elapsed());
     }
     let took = millis(median(&listed));
-    rows.push(Row::new("service ls, 2,108 services", "107–125", took, "ms", AtMost(107.0)));
+    rows.push(Row::new(
+        "service ls, 2,108 services",
+        "107–125",
+        took,
+        "ms",
+        AtMost(107.0),
+    ));
     Ok(())
 }
 
@@ -219,12 +275,17 @@ fn failovers(lab: &Lab, rows: &mut Vec<Row>) -> Result<(), BenchError> {
         let pid = Pid::from_raw(lab.pid(leader)?);
         let begun = Instant::now();
         kill(pid, Signal::SIGKILL)?;
-        wait("a write to be accepted", || Ok(try_write(lab, asked).then_some(())))?;
+        wait("a write to be accepted", || {
+            Ok(try_write(lab, asked).then_some(()))
+        })?;
         took.push(begun.elapsed());
         lab.lab(&["fault", "start", &format!("n{leader}")])?;
     }
     let worst = took.iter().max().copied().unwrap_or_default();
-    let note = format!("median {:.2} s over {FAILOVERS} failovers", median(&took).as_secs_f64());
+    let note = format!(
+        "median {:.2} s over {FAILOVERS} failovers",
+        median(&took).as_secs_f64()
+    );
     let row = Row::new(
         "write outage after killing the leader, worst case",
         "10–20",
@@ -255,7 +316,10 @@ pub fn tasks_of(client: &mut Client, service: &str) -> Result<Vec<Value>, BenchE
 pub fn wait_running(client: &mut Client, service: &str, count: usize) -> Result<(), BenchError> {
     wait("the tasks to run", || {
         let tasks = tasks_of(client, service)?;
-        let run = tasks.iter().filter(|task| task["Status"]["State"] == "running").count();
+        let run = tasks
+            .iter()
+            .filter(|task| task["Status"]["State"] == "running")
+            .count();
         Ok((run >= count).then_some(()))
     })
 }

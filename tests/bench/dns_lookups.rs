@@ -47,10 +47,20 @@ pub fn address(number: u32) -> Ipv4Addr {
 
 /// Returns a DNS table with `names` services that `client` can resolve.
 pub fn table(client: Ipv4Addr, names: u32) -> Table {
-    let target = |number| NameTarget { kind: NameKind::Service, addresses: vec![address(number).into()] };
-    let names = (0..names).map(|number| (format!("service-{number}"), target(number))).collect();
-    let zone = Zone { network: "bench".to_owned(), names, ..Zone::default() };
-    let seen = Client { zones: vec![VNI], internal: true, ..Client::default() };
+    let target = |number| NameTarget::new(NameKind::Service, vec![address(number).into()]);
+    let names = (0..names)
+        .map(|number| (format!("service-{number}"), target(number)))
+        .collect();
+    let zone = Zone {
+        network: "bench".to_owned(),
+        names,
+        ..Zone::default()
+    };
+    let seen = Client {
+        zones: vec![VNI],
+        internal: true,
+        ..Client::default()
+    };
     Table {
         version: 1,
         clients: BTreeMap::from([(client, seen)]),
@@ -76,8 +86,15 @@ fn question_for(name: &str, kind: u8) -> Vec<u8> {
 
 /// Sends a DNS table with [`NAMES_FEW`] names to the DNS server's control socket, as meshd does.
 pub fn publish_names(control: &Path, client: Ipv4Addr) -> Result<(), BenchError> {
-    wait("the DNS server's control socket", || Ok(control.exists().then_some(())))?;
-    let publish = async { DnsControl::connect(control).await?.publish(&table(client, NAMES_FEW)).await };
+    wait("the DNS server's control socket", || {
+        Ok(control.exists().then_some(()))
+    })?;
+    let publish = async {
+        DnsControl::connect(control)
+            .await?
+            .publish(&table(client, NAMES_FEW))
+            .await
+    };
     Runtime::new()?.block_on(publish)?;
     Ok(())
 }
@@ -110,7 +127,8 @@ impl Node {
     fn change(&self, table: &Table, before: Option<&Table>) -> Result<Duration, BenchError> {
         let begun = Instant::now();
         let KernelNames { networks, names, all } = KernelNames::new(table, before);
-        self.runtime.block_on(self.world.nodes[0].dataplane().change_names(networks, names, all))?;
+        self.runtime
+            .block_on(self.world.nodes[0].dataplane().change_names(networks, names, all))?;
         Ok(begun.elapsed())
     }
 
@@ -121,7 +139,11 @@ impl Node {
         let mut command = Command::new(binary("meshd")?);
         command.args(["dns-server", "--listen", &format!("{DNS_SERVER}:53")]);
         command.arg("--netns").arg(node.dataplane().dns_netns());
-        command.arg("--control").arg(&control).arg("--state").arg(node.run_dir.join("dns.table"));
+        command
+            .arg("--control")
+            .arg(&control)
+            .arg("--state")
+            .arg(node.run_dir.join("dns.table"));
         let server = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
         publish_names(&control, dns_client(TASK))?;
         Ok(server)
@@ -133,28 +155,31 @@ impl Node {
         let queries =
             (0..QUERIES).map(|number| question_for(&name(number.wrapping_mul(7_919) % names), kind));
         let queries: Vec<_> = queries.collect();
-        self.world.task(TASK).netns.run(|| -> Result<[f64; 2], BenchError> {
-            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-            socket.connect((DNS_SERVER, 53))?;
-            socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
-            let (mut times, mut answer) = (Vec::with_capacity(queries.len()), [0; 512]);
-            for question in &queries {
-                let begun = Instant::now();
-                socket.send(question)?;
-                let length = socket.recv(&mut answer)?;
-                times.push(begun.elapsed());
-                if kind != A && times.len().is_multiple_of(400) {
-                    // Refill the task's budget for queries to the DNS server.
-                    std::thread::sleep(Duration::from_nanos(400 * QUERY_INTERVAL));
+        self.world
+            .task(TASK)
+            .netns
+            .run(|| -> Result<[f64; 2], BenchError> {
+                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+                socket.connect((DNS_SERVER, 53))?;
+                socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
+                let (mut times, mut answer) = (Vec::with_capacity(queries.len()), [0; 512]);
+                for question in &queries {
+                    let begun = Instant::now();
+                    socket.send(question)?;
+                    let length = socket.recv(&mut answer)?;
+                    times.push(begun.elapsed());
+                    if kind != A && times.len().is_multiple_of(400) {
+                        // Refill the task's budget for queries to the DNS server.
+                        std::thread::sleep(Duration::from_nanos(400 * QUERY_INTERVAL));
+                    }
+                    if answer[3] & 15 != 0 || (kind == A) != (length > question.len()) {
+                        return Err("unexpected DNS response".into());
+                    }
                 }
-                if answer[3] & 15 != 0 || (kind == A) != (length > question.len()) {
-                    return Err("unexpected DNS response".into());
-                }
-            }
-            times.sort_unstable();
-            let at = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e6;
-            Ok([at(50), at(99)])
-        })?
+                times.sort_unstable();
+                let at = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e6;
+                Ok([at(50), at(99)])
+            })?
     }
 }
 
@@ -172,15 +197,45 @@ pub fn from_a_task(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let (server, few_names) = (format!("{server_p50:.1}"), format!("{few:.1}"));
     for (what, reference, p50, p99) in [
         ("service name lookup, p50", server.as_str(), few, few_p99),
-        ("service name lookup, p50, DNS server killed", "", killed, killed_p99),
-        ("service name lookup, p50, 100,000 names", &few_names, many, many_p99),
+        (
+            "service name lookup, p50, DNS server killed",
+            "",
+            killed,
+            killed_p99,
+        ),
+        (
+            "service name lookup, p50, 100,000 names",
+            &few_names,
+            many,
+            many_p99,
+        ),
     ] {
         rows.push(Row::new(what, reference, p50, "µs", AtMost(10.0)).with(&format!("p99 {p99:.1}")));
     }
     let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
-    rows.push(Row::without_target("load 1,000 names into eBPF maps", "", millis(loaded), "ms"));
-    rows.push(Row::without_target("add 1 name to 1,000", "", millis(changed), "ms"));
-    rows.push(Row::without_target("load 100,000 names into eBPF maps", "", millis(loaded_many), "ms"));
-    rows.push(Row::without_target("add 1 name to 100,000", "", millis(changed_many), "ms"));
+    rows.push(Row::without_target(
+        "load 1,000 names into eBPF maps",
+        "",
+        millis(loaded),
+        "ms",
+    ));
+    rows.push(Row::without_target(
+        "add 1 name to 1,000",
+        "",
+        millis(changed),
+        "ms",
+    ));
+    rows.push(Row::without_target(
+        "load 100,000 names into eBPF maps",
+        "",
+        millis(loaded_many),
+        "ms",
+    ));
+    rows.push(Row::without_target(
+        "add 1 name to 100,000",
+        "",
+        millis(changed_many),
+        "ms",
+    ));
     Ok(())
 }

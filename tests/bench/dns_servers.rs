@@ -25,8 +25,13 @@ const TICKS_PER_SECOND: f64 = 100.0;
 type Server = (&'static str, fn(&Path) -> Result<Command, BenchError>);
 
 const OURS: &str = "mesh";
-const SERVERS: [Server; 5] =
-    [(OURS, mesh), ("knot", knot), ("nsd", nsd), ("unbound", unbound), ("dnsmasq", dnsmasq)];
+const SERVERS: [Server; 5] = [
+    (OURS, mesh),
+    ("knot", knot),
+    ("nsd", nsd),
+    ("unbound", unbound),
+    ("dnsmasq", dnsmasq),
+];
 
 /// The results for one server.
 struct Results {
@@ -41,8 +46,9 @@ pub fn versus_other_servers(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     if !is_installed("dnsperf") {
         return Err("dnsperf is not installed (`.ci/setup bench` installs it)".into());
     }
-    let (here, missing): (Vec<_>, Vec<_>) =
-        SERVERS.into_iter().partition(|(name, _)| *name == OURS || is_installed(program(name)));
+    let (here, missing): (Vec<_>, Vec<_>) = SERVERS
+        .into_iter()
+        .partition(|(name, _)| *name == OURS || is_installed(program(name)));
     for (name, _) in missing {
         rows.push(Row::not_measured(name, "not installed"));
     }
@@ -53,17 +59,34 @@ pub fn versus_other_servers(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         }
     }
     let of = |value: fn(&Results) -> f64| -> Vec<f64> {
-        measured.iter().map(|values| median_f64(values.iter().map(value))).collect()
+        measured
+            .iter()
+            .map(|values| median_f64(values.iter().map(value)))
+            .collect()
     };
     let (cpu, p99) = (of(|values| values.cpu), of(|values| values.p99));
     let others = |values: &[f64]| {
-        let texts = here.iter().zip(values).skip(1).map(|((name, _), value)| format!("{name} {value:.1}"));
+        let texts = here
+            .iter()
+            .zip(values)
+            .skip(1)
+            .map(|((name, _), value)| format!("{name} {value:.1}"));
         texts.collect::<Vec<_>>().join(", ")
     };
     // Report the results without a pass/fail threshold. In production, an eBPF program answers the common queries
     // before they reach the DNS server.
-    rows.push(Row::without_target("CPU time per query", &others(&cpu), cpu[0], "µs"));
-    rows.push(Row::without_target("p99 latency at 20,000 queries/s", &others(&p99), p99[0], "µs"));
+    rows.push(Row::without_target(
+        "CPU time per query",
+        &others(&cpu),
+        cpu[0],
+        "µs",
+    ));
+    rows.push(Row::without_target(
+        "p99 latency at 20,000 queries/s",
+        &others(&p99),
+        p99[0],
+        "µs",
+    ));
     Ok(())
 }
 
@@ -104,7 +127,10 @@ impl Running {
         let question = question(&name(0));
         wait("the DNS server to answer", || {
             let mut answer = [0; 512];
-            let length = socket.send(&question).and_then(|_| socket.recv(&mut answer)).unwrap_or(0);
+            let length = socket
+                .send(&question)
+                .and_then(|_| socket.recv(&mut answer))
+                .unwrap_or(0);
             Ok((length > question.len()).then_some(()))
         })
     }
@@ -117,11 +143,18 @@ impl Running {
         for process in processes {
             let is_inside =
                 fs::read_link(process.join("ns/net")).is_ok_and(|link| link.as_os_str() == inside.as_str());
-            let Some(stat) = fs::read_to_string(process.join("stat")).ok().filter(|_| is_inside) else {
+            let Some(stat) = fs::read_to_string(process.join("stat"))
+                .ok()
+                .filter(|_| is_inside)
+            else {
                 continue;
             };
-            let fields: Vec<&str> =
-                stat.rsplit_once(')').ok_or("malformed stat")?.1.split_whitespace().collect();
+            let fields: Vec<&str> = stat
+                .rsplit_once(')')
+                .ok_or("malformed stat")?
+                .1
+                .split_whitespace()
+                .collect();
             ticks += fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
         }
         Ok(ticks / TICKS_PER_SECOND)
@@ -132,8 +165,23 @@ impl Running {
         let questions = self.folder.path().join("questions");
         let port = PORT.to_string();
         let mut command = Command::new("taskset");
-        command.args(["-c", "0", "dnsperf", "-s", "127.0.0.1", "-p", &port, "-l", seconds, "-q", "64"]);
-        command.args(["-c", "8", "-T", "1", "-t", "1", "-d"]).arg(questions).args(more);
+        command.args([
+            "-c",
+            "0",
+            "dnsperf",
+            "-s",
+            "127.0.0.1",
+            "-p",
+            &port,
+            "-l",
+            seconds,
+            "-q",
+            "64",
+        ]);
+        command
+            .args(["-c", "8", "-T", "1", "-t", "1", "-d"])
+            .arg(questions)
+            .args(more);
         let output = self.netns.run(|| command.output())??;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -151,7 +199,9 @@ impl Drop for Running {
 
 fn measure(server: &Server) -> Result<Results, BenchError> {
     let running = Running::start(server)?;
-    let questions: Vec<String> = (0..NAMES_FEW).map(|number| format!("{} A\n", name(number))).collect();
+    let questions: Vec<String> = (0..NAMES_FEW)
+        .map(|number| format!("{} A\n", name(number)))
+        .collect();
     fs::write(running.folder.path().join("questions"), questions.concat())?;
     if server.0 == OURS {
         publish_names(&running.folder.path().join("control"), Ipv4Addr::LOCALHOST)?;
@@ -161,17 +211,29 @@ fn measure(server: &Server) -> Result<Results, BenchError> {
     let before = running.cpu()?;
     let report = running.dnsperf("2", &[])?;
     let used = running.cpu()? - before;
-    let answered = report.lines().find_map(|line| line.trim().strip_prefix("Queries completed:"));
+    let answered = report
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("Queries completed:"));
     let answered = answered.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
-    let answered = answered.filter(|answered| *answered > 0.0).ok_or("dnsperf got no answers")?;
+    let answered = answered
+        .filter(|answered| *answered > 0.0)
+        .ok_or("dnsperf got no answers")?;
     let report = running.dnsperf("1", &["-Q", "20000", "-v"])?;
     // `dnsperf -v` prints one line per response: `> NOERROR NAME TYPE SECONDS`.
-    let seconds =
-        report.lines().filter(|line| line.starts_with('>')).filter_map(|line| line.split(' ').next_back());
+    let seconds = report
+        .lines()
+        .filter(|line| line.starts_with('>'))
+        .filter_map(|line| line.split(' ').next_back());
     let mut times: Vec<f64> = seconds.filter_map(|text| text.parse().ok()).collect();
     times.sort_by(f64::total_cmp);
-    let p99 = times.get(times.len() * 99 / 100).copied().ok_or("dnsperf printed no latencies")?;
-    Ok(Results { cpu: used / answered * 1e6, p99: p99 * 1e6 })
+    let p99 = times
+        .get(times.len() * 99 / 100)
+        .copied()
+        .ok_or("dnsperf printed no latencies")?;
+    Ok(Results {
+        cpu: used / answered * 1e6,
+        p99: p99 * 1e6,
+    })
 }
 
 /// Returns a command that runs `program` on CPU 1. `dnsperf` runs on CPU 0.
@@ -184,14 +246,20 @@ fn on_cpu(program: impl AsRef<std::ffi::OsStr>) -> Command {
 fn mesh(folder: &Path) -> Result<Command, BenchError> {
     let mut command = on_cpu(crate::lab::binary("meshd")?);
     command.args(["dns-server", "--listen", &format!("127.0.0.1:{PORT}")]);
-    command.arg("--control").arg(folder.join("control")).arg("--state").arg(folder.join("state"));
+    command
+        .arg("--control")
+        .arg(folder.join("control"))
+        .arg("--state")
+        .arg(folder.join("state"));
     Ok(command)
 }
 
 /// Returns text with one line for each DNS name that the benchmark queries. The closure `line` builds each line from
 /// the name and its IP address.
 fn lines(line: impl Fn(String, Ipv4Addr) -> String) -> String {
-    (0..NAMES_FEW).map(|number| line(name(number), address(number)) + "\n").collect()
+    (0..NAMES_FEW)
+        .map(|number| line(name(number), address(number)) + "\n")
+        .collect()
 }
 
 fn zone_file(folder: &Path) -> Result<(), BenchError> {
@@ -243,11 +311,28 @@ fn unbound(folder: &Path) -> Result<Command, BenchError> {
 }
 
 fn dnsmasq(folder: &Path) -> Result<Command, BenchError> {
-    fs::write(folder.join("hosts"), lines(|name, address| format!("{address} {name}")))?;
+    fs::write(
+        folder.join("hosts"),
+        lines(|name, address| format!("{address} {name}")),
+    )?;
     let mut command = on_cpu("dnsmasq");
-    command.args(["-k", "-C", "/dev/null", "--no-resolv", "--no-hosts", "--local=/bench/", "--user=root"]);
-    command.args(["--listen-address=127.0.0.1", "--bind-interfaces", "--cache-size=10000"]);
-    command.arg(format!("--port={PORT}")).arg(format!("--pid-file={}", folder.join("pid").display()));
+    command.args([
+        "-k",
+        "-C",
+        "/dev/null",
+        "--no-resolv",
+        "--no-hosts",
+        "--local=/bench/",
+        "--user=root",
+    ]);
+    command.args([
+        "--listen-address=127.0.0.1",
+        "--bind-interfaces",
+        "--cache-size=10000",
+    ]);
+    command
+        .arg(format!("--port={PORT}"))
+        .arg(format!("--pid-file={}", folder.join("pid").display()));
     command.arg(format!("--addn-hosts={}", folder.join("hosts").display()));
     Ok(command)
 }

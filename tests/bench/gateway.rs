@@ -59,7 +59,11 @@ pub struct Process(KillOnDrop);
 impl Process {
     pub fn start(netns: &Netns, folder: &Path, line: &str) -> Result<Self, BenchError> {
         let mut command = command(line);
-        command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .current_dir(folder)
+            .env("HOME", folder)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         Ok(Self(
             netns
                 .run(|| command.spawn().map(KillOnDrop))?
@@ -87,7 +91,11 @@ impl Proxy {
     /// Sends `requests` requests, and returns the CPU time per request in microseconds. Fails unless all succeed.
     fn cpu_per_request(&self, options: &str, requests: u32) -> Result<f64, BenchError> {
         let Self { name, target, .. } = self;
-        let cpu = || clock_getcpuclockid(Pid::from_raw(self.pid))?.now().map(Duration::from);
+        let cpu = || {
+            clock_getcpuclockid(Pid::from_raw(self.pid))?
+                .now()
+                .map(Duration::from)
+        };
         let before = cpu()?;
         let line = format!("h2load {options} -N 30 -n {requests} {target}");
         let report = output(&self.netns, &line)?;
@@ -106,8 +114,9 @@ fn command(line: &str) -> Command {
 }
 
 fn output(netns: &Netns, line: &str) -> Result<String, BenchError> {
-    let done =
-        netns.run(|| command(line).output())?.map_err(|error| format!("cannot run {line}: {error}"))?;
+    let done = netns
+        .run(|| command(line).output())?
+        .map_err(|error| format!("cannot run {line}: {error}"))?;
     Ok(String::from_utf8(done.stdout)?)
 }
 
@@ -117,7 +126,10 @@ fn node_netns(lab: &Lab) -> Result<Netns, BenchError> {
 
 /// Opens the network namespace of a task or a helper on n1.
 pub fn netns_of(lab: &Lab, name: &str) -> Result<Netns, BenchError> {
-    Ok(Netns::open(Path::new(&format!("/proc/{}/root/run/mesh/netns/{name}", lab.pid(1)?)))?)
+    Ok(Netns::open(Path::new(&format!(
+        "/proc/{}/root/run/mesh/netns/{name}",
+        lab.pid(1)?
+    )))?)
 }
 
 /// Waits for the helper `name` on n1, and returns its process ID.
@@ -130,28 +142,53 @@ pub fn helper_pid(lab: &Lab, name: &str) -> Result<i32, BenchError> {
 /// Starts the gateway and those of the [`OTHERS`] that are installed, with their files in `folder`.
 fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
     let made = rcgen::generate_simple_self_signed(["web.test".to_owned()])?;
-    fs::write(folder.join("web.pem"), made.cert.pem() + &made.signing_key.serialize_pem())?;
+    fs::write(
+        folder.join("web.pem"),
+        made.cert.pem() + &made.signing_key.serialize_pem(),
+    )?;
     lab.ctl(
         1,
-        &["service", "create", "--name", "web", "--label", "mesh.https=web.test:80", "mesh/whoami:1"],
+        &[
+            "service",
+            "create",
+            "--name",
+            "web",
+            "--label",
+            "mesh.https=web.test:80",
+            "mesh/whoami:1",
+        ],
     )?;
     let tasks = lab.client(1)?.get("/tasks")?.json()?;
     let shown = output(
         &netns_of(lab, tasks[0]["ID"].as_str().unwrap_or_default())?,
         "ip -br -4 address show gateway0",
     )?;
-    let task = shown.split([' ', '/']).find(|it| it.contains('.')).ok_or("the task has no gateway0")?;
+    let task = shown
+        .split([' ', '/'])
+        .find(|it| it.contains('.'))
+        .ok_or("the task has no gateway0")?;
     let target = |port| format!("--connect-to 127.0.0.1:{port} https://web.test:{port}/");
     let pid = helper_pid(lab, "gateway")?;
-    let mut proxies =
-        vec![Proxy { name: "mesh", netns: node_netns(lab)?, target: target(443), pid, _process: None }];
+    let mut proxies = vec![Proxy {
+        name: "mesh",
+        netns: node_netns(lab)?,
+        target: target(443),
+        pid,
+        _process: None,
+    }];
     for ((name, line, settings), port) in OTHERS.into_iter().zip(444_u16..) {
         let fill = |text: &str| text.replace("PORT", &port.to_string()).replace("TASK", task);
         fs::write(folder.join(fill("PORT.yml")), fill(settings))?;
         let netns = netns_of(lab, "mesh-gateway")?;
         match Process::start(&netns, folder, &fill(line)) {
             Ok(it) => {
-                proxies.push(Proxy { name, netns, target: target(port), pid: it.pid(), _process: Some(it) });
+                proxies.push(Proxy {
+                    name,
+                    netns,
+                    target: target(port),
+                    pid: it.pid(),
+                    _process: Some(it),
+                });
             }
             Err(error) => println!("skipping {name}: {error}"),
         }
@@ -161,7 +198,12 @@ fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
 
 pub fn versus_other_proxies(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let (lab, folder) = (Lab::up(1, 1)?, tempfile::tempdir()?);
-    compare(rows, &start_proxies(&lab, folder.path())?, "HTTPS request", ("Traefik", 0.5))
+    compare(
+        rows,
+        &start_proxies(&lab, folder.path())?,
+        "HTTPS request",
+        ("Traefik", 0.5),
+    )
 }
 
 /// Measures each proxy's memory after its first request, and its CPU time per request. The target of the first proxy is
@@ -174,15 +216,27 @@ pub fn compare(
 ) -> Result<(), BenchError> {
     output(&Netns::current()?, "h2load --version")?;
     let others = |values: &[f64]| {
-        let shown = proxies.iter().zip(values).skip(1).map(|(it, value)| format!("{} {value:.0}", it.name));
+        let shown = proxies
+            .iter()
+            .zip(values)
+            .skip(1)
+            .map(|(it, value)| format!("{} {value:.0}", it.name));
         shown.collect::<Vec<_>>().join(", ")
     };
     let mut idle = Vec::new();
     for proxy in proxies {
-        wait(&format!("{} to serve a request", proxy.name), || Ok(proxy.cpu_per_request("", 1).ok()))?;
+        wait(&format!("{} to serve a request", proxy.name), || {
+            Ok(proxy.cpu_per_request("", 1).ok())
+        })?;
         idle.push(memory(proxy.pid)? * 1.048_576);
     }
-    rows.push(Row::new("idle resident memory", &others(&idle), idle[0], "MB", Target::AtMost(20.0)));
+    rows.push(Row::new(
+        "idle resident memory",
+        &others(&idle),
+        idle[0],
+        "MB",
+        Target::AtMost(20.0),
+    ));
     for (protocol, option) in [("HTTP/1.1", "--h1"), ("HTTP/2", "--npn-list h2")] {
         let mut samples = vec![Vec::new(); proxies.len()];
         for (index, proxy) in (0..ROUNDS).flat_map(|_| proxies.iter().enumerate()) {
@@ -191,7 +245,13 @@ pub fn compare(
         let cpu: Vec<_> = samples.into_iter().map(|it| median_f64(it.into_iter())).collect();
         let label = format!("CPU per {kind}, {protocol}");
         rows.push(match proxies.iter().position(|it| it.name == rival) {
-            Some(index) => Row::new(&label, &others(&cpu), cpu[0], "µs", Target::AtMost(cpu[index] * factor)),
+            Some(index) => Row::new(
+                &label,
+                &others(&cpu),
+                cpu[0],
+                "µs",
+                Target::AtMost(cpu[index] * factor),
+            ),
             None => Row::without_target(&label, &others(&cpu), cpu[0], "µs"),
         });
     }
@@ -200,7 +260,10 @@ pub fn compare(
 
 /// Returns whether the gateway of `node` responds to a request for `host` with status 200.
 fn serves(node: u8, host: &str) -> std::io::Result<bool> {
-    let (mut stream, mut status) = (TcpStream::connect((Ipv4Addr::new(192, 0, 2, 10 + node), 80))?, [0; 12]);
+    let (mut stream, mut status) = (
+        TcpStream::connect((Ipv4Addr::new(192, 0, 2, 10 + node), 80))?,
+        [0; 12],
+    );
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
     stream.read_exact(&mut status)?;
@@ -211,7 +274,18 @@ fn serves(node: u8, host: &str) -> std::io::Result<bool> {
 /// Each of the other routes belongs to a service without tasks.
 pub fn route_changes(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let lab = Lab::up(3, 1)?;
-    lab.ctl(1, &["service", "create", "--name", "web", "--label", "mesh.http=web.test:80", "mesh/whoami:1"])?;
+    lab.ctl(
+        1,
+        &[
+            "service",
+            "create",
+            "--name",
+            "web",
+            "--label",
+            "mesh.http=web.test:80",
+            "mesh/whoami:1",
+        ],
+    )?;
     let (netns, mut api) = (node_netns(&lab)?, lab.client(1)?);
     for (routes, label) in [(1, "route change, 1 route"), (1000, "route change, 1,000 routes")] {
         for number in 1..routes {
@@ -228,11 +302,15 @@ pub fn route_changes(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             if round % 2 == 1 {
                 std::thread::sleep(BATCH_PAUSE);
             }
-            let (mut service, host) =
-                (api.get("/services/web")?.json()?, format!("web{routes}-{round}.test"));
+            let (mut service, host) = (
+                api.get("/services/web")?.json()?,
+                format!("web{routes}-{round}.test"),
+            );
             service["Spec"]["Labels"]["mesh.http"] = format!("{host}:80").into();
-            let (path, start) =
-                (format!("/services/web/update?version={}", service["Version"]["Index"]), Instant::now());
+            let (path, start) = (
+                format!("/services/web/update?version={}", service["Version"]["Index"]),
+                Instant::now(),
+            );
             api.post(&path, &service["Spec"])?.json()?;
             let served = |node| wait(&host, || Ok(serves(node, &host).unwrap_or(false).then_some(())));
             netns.run(|| (1..=3).try_for_each(served))??;

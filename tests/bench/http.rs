@@ -26,7 +26,11 @@ impl Response {
             let message = String::from_utf8_lossy(&self.body);
             return Err(io::Error::other(format!("status {}: {message}", self.status)));
         }
-        if self.body.is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_slice(&self.body)?) }
+        if self.body.is_empty() {
+            Ok(Value::Null)
+        } else {
+            Ok(serde_json::from_slice(&self.body)?)
+        }
     }
 }
 
@@ -35,7 +39,9 @@ impl Client {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
-        Ok(Self { stream: BufReader::with_capacity(64 << 10, stream) })
+        Ok(Self {
+            stream: BufReader::with_capacity(64 << 10, stream),
+        })
     }
 
     pub fn get(&mut self, path: &str) -> io::Result<Response> {
@@ -94,7 +100,11 @@ impl Client {
 
     fn take(&mut self, length: u64, body: &mut Vec<u8>) -> io::Result<()> {
         let read = (&mut self.stream).take(length).read_to_end(body)?;
-        if read as u64 == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        if read as u64 == length {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
     }
 
     fn line(&mut self) -> io::Result<String> {

@@ -30,9 +30,15 @@ impl Lab {
     /// Starts a lab, passing `options` to `meshctl lab up`.
     pub fn with(options: &[&str]) -> Result<Self, BenchError> {
         static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
-        let name =
-            format!("bench{}-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed), std::process::id()).parse()?;
-        let lab = Self { layout: Layout { name } };
+        let name = format!(
+            "bench{}-{}",
+            NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            std::process::id()
+        )
+        .parse()?;
+        let lab = Self {
+            layout: Layout { name },
+        };
         lab.lab(&[&["up"], options].concat())?;
         Ok(lab)
     }
@@ -63,18 +69,30 @@ impl Lab {
         self.lab(&["fault", "kill-engine"])?;
         let log = std::fs::File::create(self.layout.engine_run().join("log"))?;
         Command::new(binary("meshctl")?)
-            .args(["lab", "--name", &self.layout.name.to_string(), "exec", "n1", "--", "dockerd"])
+            .args([
+                "lab",
+                "--name",
+                &self.layout.name.to_string(),
+                "exec",
+                "n1",
+                "--",
+                "dockerd",
+            ])
             .args(self.layout.engine_flags())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
-        wait("the Docker Engine to listen", || Ok(UnixStream::connect(self.engine_socket()).ok().map(drop)))
+        wait("the Docker Engine to listen", || {
+            Ok(UnixStream::connect(self.engine_socket()).ok().map(drop))
+        })
     }
 
     /// Makes the lab's Docker Engine a single-node Docker Swarm.
     pub fn init_swarm(&self) -> Result<(), BenchError> {
         let addresses = json!({"ListenAddr": "127.0.0.1:12377", "AdvertiseAddr": "127.0.0.1:12377"});
-        Client::open(&self.engine_socket(), TIMEOUT)?.post("/swarm/init", &addresses)?.json()?;
+        Client::open(&self.engine_socket(), TIMEOUT)?
+            .post("/swarm/init", &addresses)?
+            .json()?;
         Ok(())
     }
 
@@ -88,7 +106,9 @@ impl Lab {
         let name = format!("n{node}");
         let nodes = status["nodes"].as_array().into_iter().flatten();
         let found = nodes.into_iter().find(|found| found["name"] == name.as_str());
-        let pid = found.and_then(|found| found["pid"].as_i64()).and_then(|pid| i32::try_from(pid).ok());
+        let pid = found
+            .and_then(|found| found["pid"].as_i64())
+            .and_then(|pid| i32::try_from(pid).ok());
         Ok(pid.ok_or_else(|| format!("meshd on {name} is not running"))?)
     }
 
@@ -143,5 +163,10 @@ fn run(arguments: &[&str]) -> Result<String, BenchError> {
     }
     // Return only the last line of meshctl's stderr, which holds the error. The earlier lines report progress.
     let message = String::from_utf8_lossy(&output.stderr);
-    Err(message.trim().lines().last().unwrap_or("meshctl failed without an error message").into())
+    Err(message
+        .trim()
+        .lines()
+        .last()
+        .unwrap_or("meshctl failed without an error message")
+        .into())
 }

@@ -75,7 +75,10 @@ pub struct NetPath {
 
 impl NetPath {
     pub fn new(from: &Netns, address: impl Into<IpAddr>, port: u16) -> Self {
-        Self { from: from.clone(), to: SocketAddr::new(address.into(), port) }
+        Self {
+            from: from.clone(),
+            to: SocketAddr::new(address.into(), port),
+        }
     }
 
     /// Opens [`BURST`] connections from the current namespace, and uses each once.
@@ -111,8 +114,12 @@ impl NetPath {
             Load::Concurrent => {
                 let streams = self.pool()?;
                 rate(|| {
-                    streams.iter().try_for_each(|mut stream| stream.write_all(&request))?;
-                    streams.iter().try_for_each(|mut stream| stream.read_exact(&mut [0; SMALL]))
+                    streams
+                        .iter()
+                        .try_for_each(|mut stream| stream.write_all(&request))?;
+                    streams
+                        .iter()
+                        .try_for_each(|mut stream| stream.read_exact(&mut [0; SMALL]))
                 })
             }
             Load::Requests | Load::Stream => {
@@ -174,7 +181,9 @@ pub fn idle_pool_rates(paths: &[&NetPath]) -> Result<Vec<Throughput>, BenchError
         }
         measured += 1;
         let begun = Instant::now();
-        pools[round % POOLS * paths.len() + path].iter().try_for_each(pooled_request)?;
+        pools[round % POOLS * paths.len() + path]
+            .iter()
+            .try_for_each(pooled_request)?;
         Ok(f64::from(BURST) / begun.elapsed().as_secs_f64())
     })
 }
@@ -188,7 +197,11 @@ fn interleave(
     let round = |number: usize| {
         let mut rates = vec![0.0; paths];
         for step in 0..paths {
-            let path = if number.is_multiple_of(2) { step } else { paths - 1 - step };
+            let path = if number.is_multiple_of(2) {
+                step
+            } else {
+                paths - 1 - step
+            };
             rates[path] = measure(path, number)?;
         }
         Ok(rates)
@@ -197,7 +210,11 @@ fn interleave(
     let reached = |path: usize| Throughput {
         rate: median_f64(rounds.iter().map(|round| round[path])),
         ratio: median_f64(rounds.iter().map(|round| round[path] / round[0])),
-        ratio_to_previous: median_f64(rounds.iter().map(|round| round[path] / round[path.saturating_sub(1)])),
+        ratio_to_previous: median_f64(
+            rounds
+                .iter()
+                .map(|round| round[path] / round[path.saturating_sub(1)]),
+        ),
     };
     Ok((0..paths).map(reached).collect())
 }
@@ -209,7 +226,10 @@ pub fn serve(netns: &Netns) -> Result<(), BenchError> {
     let socket = netns.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
     let (mut bulk, mut datagram) = (vec![0; LARGE], [0; SMALL]);
     std::thread::spawn(move || {
-        listener.incoming().flatten().for_each(|stream| drop(handle_connection(stream, &mut bulk)));
+        listener
+            .incoming()
+            .flatten()
+            .for_each(|stream| drop(handle_connection(stream, &mut bulk)));
     });
     std::thread::spawn(move || {
         while let Ok((_, client)) = socket.recv_from(&mut datagram) {
@@ -223,12 +243,20 @@ fn handle_connection(mut stream: TcpStream, bulk: &mut [u8]) -> io::Result<()> {
     let mut request = [0; SMALL];
     while request[0] != Load::Connections as u8 {
         stream.read_exact(&mut request)?;
-        (0..if request[0] == Load::Stream as u8 { BURST } else { 0 })
+        (0..if request[0] == Load::Stream as u8 {
+            BURST
+        } else {
+            0
+        })
             .try_for_each(|_| stream.read_exact(bulk))?;
         stream.write_all(RESPONSE)?;
         if request[0] == Load::Concurrent as u8 {
             std::thread::spawn(move || {
-                while stream.read_exact(&mut request).and_then(|()| stream.write_all(RESPONSE)).is_ok() {}
+                while stream
+                    .read_exact(&mut request)
+                    .and_then(|()| stream.write_all(RESPONSE))
+                    .is_ok()
+                {}
             });
             break;
         }

@@ -66,21 +66,57 @@ type BenchError = Box<dyn Error + Send + Sync>;
 
 /// A benchmark, as (name, column heading, function that runs it). The heading labels the reference values in the table
 /// of results.
-type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
+type Part = (
+    &'static str,
+    &'static str,
+    fn(&mut Vec<Row>) -> Result<(), BenchError>,
+);
 
 const PARTS: [Part; 25] = [
-    ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
-    ("dataplane: CPU per connection, with meshd", "others", connections::cpu_with_meshd),
-    ("dataplane: published port over IPv6", "others (× without mesh)", traffic::over_ipv6),
-    ("dataplane: idle pooled connections", "others (× without mesh)", traffic::idle_pools),
-    ("dataplane: without the decapsulation flag", "others (× without mesh)", traffic::without_decap_flag),
+    (
+        "dataplane: throughput vs plain routing",
+        "others (× without mesh)",
+        traffic::versus_routing,
+    ),
+    (
+        "dataplane: CPU per connection, with meshd",
+        "others",
+        connections::cpu_with_meshd,
+    ),
+    (
+        "dataplane: published port over IPv6",
+        "others (× without mesh)",
+        traffic::over_ipv6,
+    ),
+    (
+        "dataplane: idle pooled connections",
+        "others (× without mesh)",
+        traffic::idle_pools,
+    ),
+    (
+        "dataplane: without the decapsulation flag",
+        "others (× without mesh)",
+        traffic::without_decap_flag,
+    ),
     ("dataplane: foreign traffic", "", traffic::foreign),
     ("dataplane: traffic metrics", "", traffic::metrics),
     ("dataplane: encrypted overlay", "wireguard-go", traffic::encrypted),
-    ("dataplane: network policy with 10,000 rules", "nftables", policy::many),
-    ("dataplane: XDP with 10,000 published ports", "", packets::xdp_with_many_ports),
+    (
+        "dataplane: network policy with 10,000 rules",
+        "nftables",
+        policy::many,
+    ),
+    (
+        "dataplane: XDP with 10,000 published ports",
+        "",
+        packets::xdp_with_many_ports,
+    ),
     ("dataplane: verifier complexity", "", packets::verifier),
-    ("dataplane: fast path time per packet", "target", packets::fast_path),
+    (
+        "dataplane: fast path time per packet",
+        "target",
+        packets::fast_path,
+    ),
     ("dataplane: 10,000 services", "others", services::many),
     ("control plane: scheduler", "Swarm", scheduler::scheduler),
     ("control plane: simulated cluster", "Swarm", scheduler::simulation),
@@ -89,19 +125,36 @@ const PARTS: [Part; 25] = [
     ("control plane: task startup", "Swarm", control::tasks),
     ("service API vs Docker Swarm", "Swarm", changes::versus_swarm),
     ("task lifecycle vs Docker Swarm", "Swarm", swarm::versus_swarm),
-    ("DNS: server with 1,000 names", "others", dns_servers::versus_other_servers),
+    (
+        "DNS: server with 1,000 names",
+        "others",
+        dns_servers::versus_other_servers,
+    ),
     ("DNS: lookups from a task", "DNS server", dns_lookups::from_a_task),
     ("gateway: HTTPS load", "others", gateway::versus_other_proxies),
-    ("gateway: route changes on three nodes", "", gateway::route_changes),
+    (
+        "gateway: route changes on three nodes",
+        "",
+        gateway::route_changes,
+    ),
     ("requests between services", "others", requests::versus_haproxy),
 ];
 
 fn main() {
     // Skip flags such as `--bench`, which Cargo adds.
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with("--")).collect();
+    let words: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|word| !word.starts_with("--"))
+        .collect();
     let names = PARTS.map(|(name, ..)| name);
-    if let Some(word) = words.iter().find(|word| !names.iter().any(|name| name.contains(word.as_str()))) {
-        eprintln!("no benchmark name contains {word:?}. The benchmarks are:\n  {}", names.join("\n  "));
+    if let Some(word) = words
+        .iter()
+        .find(|word| !names.iter().any(|name| name.contains(word.as_str())))
+    {
+        eprintln!(
+            "no benchmark name contains {word:?}. The benchmarks are:\n  {}",
+            names.join("\n  ")
+        );
         std::process::exit(2);
     }
     let wanted = |name: &str| words.is_empty() || words.iter().any(|word| name.contains(word.as_str()));
@@ -112,7 +165,9 @@ fn main() {
         // Run each benchmark on its own thread, because some benchmarks pin their thread to one CPU.
         let measured = std::thread::scope(|scope| scope.spawn(|| measure(&mut table.rows)).join());
         if let Err(error) = measured.unwrap_or_else(|_| Err("the benchmark panicked".into())) {
-            table.rows.push(Row::not_measured("remaining rows", &error.to_string()));
+            table
+                .rows
+                .push(Row::not_measured("remaining rows", &error.to_string()));
             missing += 1;
         }
         missed += table.missed();

@@ -65,26 +65,55 @@ impl Bench {
             self.send(server_side, &mark(tcp(backend, from, ACK).seq(1001, 1001)));
         }
         self.time(what, client_side, &tcp(from, to, ACK).seq(1001, 1001));
-        self.time(&format!("{what}: reply"), server_side, &mark(tcp(backend, from, ACK).seq(1001, 1001)));
+        self.time(
+            &format!("{what}: reply"),
+            server_side,
+            &mark(tcp(backend, from, ACK).seq(1001, 1001)),
+        );
     }
 
     fn time(&mut self, what: &str, at: At, packet: &Packet) {
         let (program, ifindex, frame) = at.frame(packet);
-        let context = Context { ifindex, ..Context::default() };
-        self.trials.push(Trial { what: what.to_owned(), program, context, frame, target: FAST_PATH_TARGET });
+        let context = Context {
+            ifindex,
+            ..Context::default()
+        };
+        self.trials.push(Trial {
+            what: what.to_owned(),
+            program,
+            context,
+            frame,
+            target: FAST_PATH_TARGET,
+        });
     }
 
     fn time_xdp(&mut self, what: &str, at: At, packet: &Packet, target: f64) {
         let (_, ifindex, frame) = at.frame(packet);
-        let (context, target) =
-            (Context { ifindex, xdp: true, ..Context::default() }, Target::AtMost(target));
-        self.trials.push(Trial { what: what.to_owned(), program: UPLINK_XDP, context, frame, target });
+        let (context, target) = (
+            Context {
+                ifindex,
+                xdp: true,
+                ..Context::default()
+            },
+            Target::AtMost(target),
+        );
+        self.trials.push(Trial {
+            what: what.to_owned(),
+            program: UPLINK_XDP,
+            context,
+            frame,
+            target,
+        });
     }
 
     fn rows(self) -> Vec<Row> {
         let Self { mut world, trials } = self;
-        let mut round =
-            || trials.iter().map(|trial| world.time(trial.program, trial.context, &trial.frame)).collect();
+        let mut round = || {
+            trials
+                .iter()
+                .map(|trial| world.time(trial.program, trial.context, &trial.frame))
+                .collect()
+        };
         let rounds: Vec<Vec<u32>> = (0..ROUNDS).map(|_| round()).collect();
         let row = |(index, trial): (usize, &Trial)| {
             Row::new(
@@ -100,9 +129,15 @@ impl Bench {
 }
 
 /// Times the fast path for task-to-task, VIP, published-port and non-mesh packets.
-#[expect(clippy::unnecessary_wraps, reason = "all benchmark parts have the same signature")]
+#[expect(
+    clippy::unnecessary_wraps,
+    reason = "all benchmark parts have the same signature"
+)]
 pub fn fast_path(rows: &mut Vec<Row>) -> Result<(), BenchError> {
-    let mut bench = Bench { world: World::new(), trials: Vec::new() };
+    let mut bench = Bench {
+        world: World::new(),
+        trials: Vec::new(),
+    };
     let (ann, vip, client) = ("10.0.1.10:40000", "10.0.1.100:80", &*format!("{NEIGHBOUR}:40000"));
     let (bob, ria) = ("10.0.1.11:80", "10.0.1.20:80");
     let task = At::Task(ANN_IF);
@@ -113,7 +148,11 @@ pub fn fast_path(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     bench.connection("VIP, remote backend", [task, At::Tunnel(BLUE)], [again, vip, ria]);
     let [here, there] = ["10.0.1.11:81", "10.0.1.20:81"];
     bench.connection("task to local task", [task, At::Task(BOB_IF)], [ann, here, here]);
-    bench.connection("task to remote task", [task, At::Tunnel(BLUE)], [ann, there, there]);
+    bench.connection(
+        "task to remote task",
+        [task, At::Tunnel(BLUE)],
+        [ann, there, there],
+    );
     let published = "192.0.2.11:8080";
     bench.world.publish(8080, 80, 6, &[BOB]);
     bench.connection(
@@ -124,17 +163,37 @@ pub fn fast_path(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let published = "192.0.2.11:8081";
     bench.world.publish(8081, 80, 6, &[RIA]);
     let paths = [At::Uplink, At::Tunnel(INGRESS_VNI)];
-    bench.connection("published port, remote backend", paths, [client, published, published]);
-    bench.time("non-mesh packet on the uplink", At::Uplink, &tcp(client, "192.0.2.11:22", ACK));
-    let reply = tcp(published, client, ACK).seq(1001, 1001).dmac(reply_mac(ip(NODE)));
+    bench.connection(
+        "published port, remote backend",
+        paths,
+        [client, published, published],
+    );
+    bench.time(
+        "non-mesh packet on the uplink",
+        At::Uplink,
+        &tcp(client, "192.0.2.11:22", ACK),
+    );
+    let reply = tcp(published, client, ACK)
+        .seq(1001, 1001)
+        .dmac(reply_mac(ip(NODE)));
     bench.time_xdp(
         "XDP: published port, remote backend",
         At::Uplink,
         &tcp(client, published, ACK).seq(1001, 1001),
         80.0,
     );
-    bench.time_xdp("XDP: published port, remote backend: reply", At::Tunnel(INGRESS_VNI), &reply, 80.0);
-    bench.time_xdp("XDP: non-mesh packet", At::Uplink, &tcp(client, "192.0.2.11:22", ACK), 10.0);
+    bench.time_xdp(
+        "XDP: published port, remote backend: reply",
+        At::Tunnel(INGRESS_VNI),
+        &reply,
+        80.0,
+    );
+    bench.time_xdp(
+        "XDP: non-mesh packet",
+        At::Uplink,
+        &tcp(client, "192.0.2.11:22", ACK),
+        10.0,
+    );
     rows.extend(bench.rows());
     Ok(())
 }
@@ -148,7 +207,13 @@ pub fn verifier(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         program.load()?;
         largest = largest.max(program.info()?.verified_instruction_count().unwrap_or(0));
     }
-    rows.push(Row::new("most complex program", "", largest.into(), "instructions", Target::AtMost(30_000.0)));
+    rows.push(Row::new(
+        "most complex program",
+        "",
+        largest.into(),
+        "instructions",
+        Target::AtMost(30_000.0),
+    ));
     Ok(())
 }
 
@@ -156,13 +221,20 @@ pub fn verifier(rows: &mut Vec<Row>) -> Result<(), BenchError> {
 /// 10,000 published ports, which use Maglev hashing.
 ///
 /// The time includes the XDP program. If XDP passes a packet on, the time also includes the tc program.
-#[expect(clippy::unnecessary_wraps, reason = "all benchmark parts have the same signature")]
+#[expect(
+    clippy::unnecessary_wraps,
+    reason = "all benchmark parts have the same signature"
+)]
 pub fn xdp_with_many_ports(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let mut world = World::new();
     (30_000..40_000).for_each(|port| world.publish(port, 80, 6, &[RIA]));
     world.change_ports(|port| Frontend { flags: HASH, ..port });
-    let ends =
-        |flow: u16| (format!("{NEIGHBOUR}:{}", 20_000 + flow), format!("{NODE}:{}", 30_000 + flow % 10_000));
+    let ends = |flow: u16| {
+        (
+            format!("{NEIGHBOUR}:{}", 20_000 + flow),
+            format!("{NODE}:{}", 30_000 + flow % 10_000),
+        )
+    };
     let flows: Vec<_> = (0..20_000).map(ends).collect();
     let frame = |at: At, packet: Packet| at.frame(&packet).2;
     let answer = |(from, to): &(String, String)| tcp(to, from, SYN | ACK).dmac(reply_mac(ip(NODE)));
@@ -175,12 +247,22 @@ pub fn xdp_with_many_ports(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         ]
     };
     let mut row = |what, times: &mut dyn Iterator<Item = f64>, target| {
-        rows.push(Row::new(what, "", median_f64(times), "ns", Target::AtMost(target)));
+        rows.push(Row::new(
+            what,
+            "",
+            median_f64(times),
+            "ns",
+            Target::AtMost(target),
+        ));
     };
     let opened = world.time_uplink(&flows.iter().flat_map(handshake).collect::<Vec<_>>());
     // Report the processing time of the SYN packets. Each flow has three packets and starts with a SYN. Skip the first
     // 10,000 SYNs, because each is the first SYN to its port. The tc hook handles such a SYN, and XDP does not.
-    row("first packet of a flow", &mut opened.into_iter().step_by(3).skip(10_000), 120.0);
+    row(
+        "first packet of a flow",
+        &mut opened.into_iter().step_by(3).skip(10_000),
+        120.0,
+    );
     for (what, count, target) in [
         ("1 established flow", 1, 80.0),
         ("1,000 established flows", 1_000, 120.0),

@@ -39,9 +39,23 @@ impl Routed {
         let mut behind = Vec::new();
         for (own, node) in world.nodes.iter().enumerate() {
             let inside = Netns::anonymous()?;
-            let here = VethEnd { name: "r0", mac: None, netns: None };
-            let there = VethEnd { name: "eth0", mac: None, netns: Some(&inside) };
-            Netlink::open(&node.netns)?.add_veth(&Veth { here, there, mtu: 1500 }).await?;
+            let here = VethEnd {
+                name: "r0",
+                mac: None,
+                netns: None,
+            };
+            let there = VethEnd {
+                name: "eth0",
+                mac: None,
+                netns: Some(&inside),
+            };
+            Netlink::open(&node.netns)?
+                .add_veth(&Veth {
+                    here,
+                    there,
+                    mtu: 1500,
+                })
+                .await?;
             let (other, router) = (1 - own, world.nodes[1 - own].address);
             shell(&node.netns, &format!("ip address add 10.2.{own}.1/24 dev r0; ip link set r0 up; ip route add 10.2.{other}.0/24 via {router}
                      cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 | tee conf/*/send_redirects conf/*/rp_filter"))?;
@@ -55,7 +69,10 @@ impl Routed {
             behind.push(inside);
         }
         let first = &world.nodes[0];
-        shell(&first.netns, "ip link set lo up; ip route add 192.0.2.201 via 192.0.2.12")?;
+        shell(
+            &first.netns,
+            "ip link set lo up; ip route add 192.0.2.201 via 192.0.2.12",
+        )?;
         shell(
             &world.client,
             "ip address add 192.0.2.201/24 dev eth0; ip route add 10.2.0.2 via 192.0.2.11
@@ -90,7 +107,10 @@ impl Drop for Peer {
     fn drop(&mut self) {
         for process in &mut self.processes {
             // `SIGTERM` lets the process remove its files.
-            let _ = (kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGTERM), process.wait());
+            let _ = (
+                kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGTERM),
+                process.wait(),
+            );
         }
     }
 }
@@ -104,7 +124,9 @@ fn nginx() -> Result<String, BenchError> {
     Ok(format!(
         "load_module {}; daemon off; master_process off; pid pid;
         events {{}} stream {{ server {{ listen 8080; proxy_pass 10.2.0.2:80; }} }}",
-        program.with_file_name("../lib/nginx/modules/ngx_stream_module.so").display()
+        program
+            .with_file_name("../lib/nginx/modules/ngx_stream_module.so")
+            .display()
     ))
 }
 
@@ -135,7 +157,10 @@ impl Peer {
     pub fn load_nftables(&self, ruleset: &str) -> Result<(), BenchError> {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, ruleset)?;
-        Ok(shell(&self.nodes.0.nodes[0].netns, &format!("nft -f {}", file.path().display()))?)
+        Ok(shell(
+            &self.nodes.0.nodes[0].netns,
+            &format!("nft -f {}", file.path().display()),
+        )?)
     }
 
     /// Starts the load balancers in `names`. Skips any that fail to start, for example because they are not installed.
@@ -144,7 +169,9 @@ impl Peer {
         let mut all = Vec::new();
         for name in names {
             all.extend(
-                Self::balancer(name, others).await.inspect_err(|error| println!("skipping {name}: {error}")),
+                Self::balancer(name, others)
+                    .await
+                    .inspect_err(|error| println!("skipping {name}: {error}")),
             );
         }
         all
@@ -159,11 +186,23 @@ impl Peer {
         };
         let (mut peer, folder) = (Self::bare(|routed| &routed.near).await?, tempfile::tempdir()?);
         std::fs::write(folder.path().join("settings"), settings)?;
-        let (world, words, begun) = (&peer.nodes.0, command.split(' ').collect::<Vec<_>>(), Instant::now());
-        let start =
-            || Command::new(words[0]).args(&words[1..]).current_dir(&folder).stderr(Stdio::null()).spawn();
+        let (world, words, begun) = (
+            &peer.nodes.0,
+            command.split(' ').collect::<Vec<_>>(),
+            Instant::now(),
+        );
+        let start = || {
+            Command::new(words[0])
+                .args(&words[1..])
+                .current_dir(&folder)
+                .stderr(Stdio::null())
+                .spawn()
+        };
         let process = peer.processes.push_mut(world.nodes[0].netns.run(start)??);
-        (peer.name, peer.path) = (name, NetPath::new(&world.client, world.nodes[0].address, PUBLISHED));
+        (peer.name, peer.path) = (
+            name,
+            NetPath::new(&world.client, world.nodes[0].address, PUBLISHED),
+        );
         while let Err(error) = peer.path.drive(Load::Requests) {
             if process.try_wait()?.is_some_and(|status| !status.success()) || begun.elapsed().as_secs() > 120
             {
@@ -180,7 +219,10 @@ impl Peer {
     pub async fn ipv6(has_dnat: bool) -> Result<Self, BenchError> {
         let mut peer = Self::bare(|routed| &routed.near).await?;
         let (world, routed) = &peer.nodes;
-        let (node, server) = (ipv6(world.nodes[0].address), Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2));
+        let (node, server) = (
+            ipv6(world.nodes[0].address),
+            Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2),
+        );
         shell(
             &world.nodes[0].netns,
             &format!(
@@ -194,12 +236,18 @@ impl Peer {
         )?;
         shell(
             &world.client,
-            &format!("ip address add {}/64 dev eth0 nodad; ip route add default via {node}", ipv6(CLIENT)),
+            &format!(
+                "ip address add {}/64 dev eth0 nodad; ip route add default via {node}",
+                ipv6(CLIENT)
+            ),
         )?;
         peer.path = NetPath::new(&world.client, server, TARGET);
         if has_dnat {
             let rule = format!("-p tcp --dport {PUBLISHED} -j DNAT --to [{server}]:{TARGET}");
-            shell(&world.nodes[0].netns, &format!("ip6tables -t nat -A PREROUTING {rule}"))?;
+            shell(
+                &world.nodes[0].netns,
+                &format!("ip6tables -t nat -A PREROUTING {rule}"),
+            )?;
             (peer.name, peer.path) = ("ip6tables", NetPath::new(&world.client, node, PUBLISHED));
         }
         // Neighbour discovery waits for the link-local addresses.
@@ -213,7 +261,12 @@ impl Peer {
         let (world, routed) = &peer.nodes;
         for (own, node) in world.nodes.iter().enumerate() {
             let (other, device) = (1 - own, format!("wg{own}-{}", std::process::id()));
-            let start = || Command::new("wireguard-go").args(["-f", &device]).stderr(Stdio::null()).spawn();
+            let start = || {
+                Command::new("wireguard-go")
+                    .args(["-f", &device])
+                    .stderr(Stdio::null())
+                    .spawn()
+            };
             peer.processes.push(node.netns.run(start)??);
             shell(&node.netns, &format!("key() {{ printf %016d $1 $1 | base64; }}
                 for try in $(seq 100); do [ -S /run/wireguard/{device}.sock ] || sleep 0.1; done
@@ -234,7 +287,10 @@ impl Peer {
         for (own, node) in world.nodes.iter().enumerate() {
             shell(&node.netns, &format!("ip link add br0 up type bridge; ip address flush r0; ip link set r0 master br0
                      ip link add vx0 up master br0 mtu 1450 type vxlan id 1 dstport 4789 nolearning remote {}", world.nodes[1 - own].address))?;
-            shell(&routed.behind[own], "ip link set eth0 mtu 1450; ip route add 10.2.0.0/16 dev eth0")?;
+            shell(
+                &routed.behind[own],
+                "ip link set eth0 mtu 1450; ip route add 10.2.0.0/16 dev eth0",
+            )?;
         }
         shell(
             &world.nodes[1].netns,
@@ -269,7 +325,10 @@ fn iptables(others: u32) -> Result<String, BenchError> {
 fn nftables(others: u32) -> Result<String, BenchError> {
     let (mut chains, mut map) = (String::new(), String::new());
     for port in ports(others) {
-        writeln!(chains, "chain s{port} {{ meta l4proto tcp dnat to 10.2.0.2:80; }}")?;
+        writeln!(
+            chains,
+            "chain s{port} {{ meta l4proto tcp dnat to 10.2.0.2:80; }}"
+        )?;
         write!(map, "{port} : goto s{port}, ")?;
     }
     Ok(format!("table ip lb {{ {chains} chain pre {{ type nat hook prerouting priority dstnat; tcp dport vmap {{ {map} }}; }}

@@ -55,14 +55,24 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         worlds[1].policies.insert(1, many_rules("task1", "task2")?);
         worlds[1].apply().await;
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
-        let routers =
-            [Peer::bare(|routed| &routed.across).await?, Peer::bare(|routed| &routed.across).await?];
+        let [off, on] = worlds
+            .each_ref()
+            .map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let routers = [
+            Peer::bare(|routed| &routed.across).await?,
+            Peer::bare(|routed| &routed.across).await?,
+        ];
         routers[1].load_nftables(&nftables()?)?;
         for load in [Load::Connections, Load::Requests] {
             let bare = &routers[0].path;
             let theirs = format!("{:.2}", rates(&[bare, &routers[1].path], load)?[1].ratio);
-            rows.extend(feature_cost([bare, &off, &on], load, &theirs, "× without rules", 0.97)?);
+            rows.extend(feature_cost(
+                [bare, &off, &on],
+                load,
+                &theirs,
+                "× without rules",
+                0.97,
+            )?);
         }
         Ok(())
     })?;
@@ -75,9 +85,22 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let (program, ifindex, frame) = At::Task(ANN_IF).frame(&tcp(ann, bob, ACK).seq(1001, 1001));
     let mut time = |policy| {
         world.set_service(BOB, "db", policy);
-        f64::from(world.time(program, Context { ifindex, ..Context::default() }, &frame))
+        f64::from(world.time(
+            program,
+            Context {
+                ifindex,
+                ..Context::default()
+            },
+            &frame,
+        ))
     };
     let added = median_f64((0..41).map(|_| time(1) - time(0)));
-    rows.push(Row::new("added time for a cached flow", "", added, "ns", Target::AtMost(2.0)));
+    rows.push(Row::new(
+        "added time for a cached flow",
+        "",
+        added,
+        "ns",
+        Target::AtMost(2.0),
+    ));
     Ok(())
 }

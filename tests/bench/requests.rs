@@ -21,48 +21,70 @@ const LISTEN: &str = "global\n maxconn 400\nlisten web\n mode http\n bind :81\n"
 pub fn create(lab: &Lab, name: &str) -> Result<(Netns, Ipv4Addr), BenchError> {
     lab.ctl(
         1,
-        &["service", "create", "--name", name, "--network=net", "--env=WHOAMI_PORT=1", "mesh/whoami:1"],
+        &[
+            "service",
+            "create",
+            "--name",
+            name,
+            "--network=net",
+            "--env=WHOAMI_PORT=1",
+            "mesh/whoami:1",
+        ],
     )?;
     let task = lab.ctl(1, &["service", "ps", "-q", "--no-trunc", name])?;
     let service = lab.client(1)?.get(&format!("/services/{name}"))?.json()?;
-    let vip = service["Endpoint"]["VirtualIPs"][0]["Addr"].as_str().and_then(|it| it.split('/').next());
-    Ok((netns_of(lab, task.trim())?, vip.ok_or("the service has no VIP")?.parse()?))
+    let vip = service["Endpoint"]["VirtualIPs"][0]["Addr"]
+        .as_str()
+        .and_then(|it| it.split('/').next());
+    Ok((
+        netns_of(lab, task.trim())?,
+        vip.ok_or("the service has no VIP")?.parse()?,
+    ))
 }
 
 pub fn versus_haproxy(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let (lab, folder) = (Lab::up(1, 1)?, tempfile::tempdir()?);
     lab.ctl(1, &["network", "create", "-d", "overlay", "net"])?;
-    let ((caller, _), (web, web_vip), (plain, plain_vip)) =
-        (create(&lab, "caller")?, create(&lab, "web")?, create(&lab, "plain")?);
+    let ((caller, _), (web, web_vip), (plain, plain_vip)) = (
+        create(&lab, "caller")?,
+        create(&lab, "web")?,
+        create(&lab, "plain")?,
+    );
     let set_protocol = |value| {
         lab.ctl(1, &["service", "update", "-d", "--protocol", value, "web"])?;
         wait("the node to apply the label", || {
-            Ok((lab.client(1)?.get("/mesh/v1/convergence?timeout=1s")?.json()?["Converged"] == true)
-                .then_some(()))
+            Ok(
+                (lab.client(1)?.get("/mesh/v1/convergence?timeout=1s")?.json()?["Converged"] == true)
+                    .then_some(()),
+            )
         })
     };
     let haproxy = |netns, file: &str, settings: &str| {
         fs::write(folder.path().join(file), format!("{LISTEN} {settings}\n"))?;
         Process::start(netns, folder.path(), &format!("haproxy -db -f {file}"))
     };
-    let _server =
-        haproxy(&web, "server", "bind :82\n http-request return content-type text/plain string hello")?;
+    let _server = haproxy(
+        &web,
+        "server",
+        "bind :82\n http-request return content-type text/plain string hello",
+    )?;
     let forward = format!(
         "http-reuse always\n use-server two if {{ fc_http_major 2 }}
          server one {web_vip}:82\n server two {web_vip}:82 proto h2 weight 0"
     );
     let other = haproxy(&plain, "proxy", &forward)?;
     set_protocol("81/http")?;
-    let proxies =
-        [("mesh", web_vip, helper_pid(&lab, "request-proxy")?), ("HAProxy", plain_vip, other.pid())].map(
-            |(name, vip, pid)| Proxy {
-                name,
-                netns: caller.clone(),
-                target: format!("http://{vip}:81/"),
-                pid,
-                _process: None,
-            },
-        );
+    let proxies = [
+        ("mesh", web_vip, helper_pid(&lab, "request-proxy")?),
+        ("HAProxy", plain_vip, other.pid()),
+    ]
+    .map(|(name, vip, pid)| Proxy {
+        name,
+        netns: caller.clone(),
+        target: format!("http://{vip}:81/"),
+        pid,
+        _process: None,
+    });
     compare(rows, &proxies, "request", ("HAProxy", 2.0))?;
 
     load::serve(&plain)?;
@@ -76,8 +98,13 @@ pub fn versus_haproxy(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         }
     }
     let [without, with] = rates.map(|it| median_f64(it.into_iter()));
-    let row =
-        Row::new("connection rate beside a proxied service", "", with / without, "×", Target::AtLeast(0.95));
+    let row = Row::new(
+        "connection rate beside a proxied service",
+        "",
+        with / without,
+        "×",
+        Target::AtLeast(0.95),
+    );
     rows.push(row.with(&format!("{with:.0}/s against {without:.0}/s")));
     Ok(())
 }

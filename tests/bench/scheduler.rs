@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use mesh_core::object::TaskState;
-use mesh_core::spec::ServiceSpec;
 use mesh_core::store::Transaction;
 use mesh_core::testing::{SchedulerHarness, VirtualCluster, service_spec};
-
+use mesh_model::object::TaskState;
+use mesh_model::spec::ServiceSpec;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::BenchError;
@@ -36,12 +35,22 @@ pub fn scheduler(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     }
     let (mut decided, mut committed) = (Duration::ZERO, Duration::ZERO);
     while place(&mut cluster, &mut decided, &mut committed) > 0 {}
-    let placed = cluster.store.tasks().filter(|task| task.status.state == TaskState::Assigned).count();
+    let placed = cluster
+        .store
+        .tasks()
+        .filter(|task| task.status.state == TaskState::Assigned)
+        .count();
     if placed != TASKS as usize {
         return Err(format!("only {placed} of {TASKS} tasks were scheduled").into());
     }
     let note = format!("{:.0}/s including store commits", rate(decided + committed));
-    let row = Row::new("schedule 200,000 tasks on 5,000 nodes", "", rate(decided), "/s", AtLeast(50_000.0));
+    let row = Row::new(
+        "schedule 200,000 tasks on 5,000 nodes",
+        "",
+        rate(decided),
+        "/s",
+        AtLeast(50_000.0),
+    );
     rows.push(row.with(&note));
     let mut more = Vec::new();
     for number in 0..ROUNDS {
@@ -84,19 +93,56 @@ pub fn simulation(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     let took = begun.elapsed().as_secs_f64();
     let virtual_time = format!("{:.1} s of virtual time", whole.took.as_secs_f64());
     rows.push(
-        Row::without_target("CPU time to start 200,000 tasks on 10,000 agents", "95,000 tasks", took, "s")
-            .with(&virtual_time),
+        Row::without_target(
+            "CPU time to start 200,000 tasks on 10,000 agents",
+            "95,000 tasks",
+            took,
+            "s",
+        )
+        .with(&virtual_time),
     );
     let tasks = f64::from(TASKS);
-    rows.push(Row::without_target("assignment messages per task", "", whole.messages / tasks, ""));
-    rows.push(Row::without_target("status reports per task", "", whole.reports / tasks, ""));
-    rows.push(Row::without_target("Raft log entries in total", "", whole.entries, ""));
-    rows.push(Row::without_target("memory of the manager and all agents", "", resident()? - idle, "MiB"));
+    rows.push(Row::without_target(
+        "assignment messages per task",
+        "",
+        whole.messages / tasks,
+        "",
+    ));
+    rows.push(Row::without_target(
+        "status reports per task",
+        "",
+        whole.reports / tasks,
+        "",
+    ));
+    rows.push(Row::without_target(
+        "Raft log entries in total",
+        "",
+        whole.entries,
+        "",
+    ));
+    rows.push(Row::without_target(
+        "memory of the manager and all agents",
+        "",
+        resident()? - idle,
+        "MiB",
+    ));
     let more = whole.add_service()?;
-    rows.push(Row::new("add a 10-replica service to the full cluster", "", millis(more), "ms", AtMost(10.0)));
+    rows.push(Row::new(
+        "add a 10-replica service to the full cluster",
+        "",
+        millis(more),
+        "ms",
+        AtMost(10.0),
+    ));
     let grows = more.as_secs_f64() / small.as_secs_f64();
     let note = format!("{:.2} ms in the smaller cluster", millis(small));
-    let row = Row::new("add a service, relative to a 10× smaller cluster", "", grows, "×", AtMost(2.0));
+    let row = Row::new(
+        "add a service, relative to a 10× smaller cluster",
+        "",
+        grows,
+        "×",
+        AtMost(2.0),
+    );
     rows.push(row.with(&note));
     Ok(())
 }
@@ -120,7 +166,11 @@ impl Simulated {
         for number in 0..tasks / REPLICAS {
             cluster.create_service(service_spec(&format!("s{number}"), REPLICAS))?;
         }
-        while cluster.store.tasks().filter(|task| task.status.state == TaskState::Running).count()
+        while cluster
+            .store
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Running)
+            .count()
             < tasks as usize
         {
             if cluster.now.since(begun) > SIMULATION_TIMEOUT {
@@ -150,9 +200,16 @@ impl Simulated {
         let mut took = Vec::new();
         for number in 0..ROUNDS {
             let begun = CpuInstant::now();
-            let service = self.cluster.create_service(service_spec(&format!("more{number}"), 10))?;
+            let service = self
+                .cluster
+                .create_service(service_spec(&format!("more{number}"), 10))?;
             let placed = |cluster: &VirtualCluster| {
-                cluster.store.service_tasks(service).filter(|task| task.node.is_some()).count() == 10
+                cluster
+                    .store
+                    .service_tasks(service)
+                    .filter(|task| task.node.is_some())
+                    .count()
+                    == 10
             };
             self.cluster
                 .run_until(SIMULATION_TIMEOUT, placed)

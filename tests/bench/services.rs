@@ -60,9 +60,20 @@ pub fn many(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             Target::AtMost(5.0),
         ));
         worlds.iter().try_for_each(|world| serve(&world.task(2).netns))?;
-        let [few, many] = worlds.each_ref().map(|world| NetPath::new(&world.task(1).netns, VIP, TARGET));
-        for (load, others) in [(Load::Connections, costs.join(", ")), (Load::Requests, String::new())] {
-            rows.extend(feature_cost([&bare.path, &few, &many], load, &others, "× small cluster", 0.97)?);
+        let [few, many] = worlds
+            .each_ref()
+            .map(|world| NetPath::new(&world.task(1).netns, VIP, TARGET));
+        for (load, others) in [
+            (Load::Connections, costs.join(", ")),
+            (Load::Requests, String::new()),
+        ] {
+            rows.extend(feature_cost(
+                [&bare.path, &few, &many],
+                load,
+                &others,
+                "× small cluster",
+                0.97,
+            )?);
         }
         Ok(())
     })

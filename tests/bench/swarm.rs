@@ -32,8 +32,18 @@ type Step = fn(&Lifecycle) -> Duration;
 /// runtime target)`. A target is the allowed duration, as a fraction of the time that Docker Swarm takes.
 const STEPS: [(&str, Step, f64, f64); 3] = [
     ("create 20 replicas", |lifecycle| lifecycle.create, 1.0, 0.5),
-    ("scale from 20 to 50 replicas", |lifecycle| lifecycle.scale, 1.0, 0.5),
-    ("update 50 replicas, 10 at a time", |lifecycle| lifecycle.update, 0.6, 0.5),
+    (
+        "scale from 20 to 50 replicas",
+        |lifecycle| lifecycle.scale,
+        1.0,
+        0.5,
+    ),
+    (
+        "update 50 replicas, 10 at a time",
+        |lifecycle| lifecycle.update,
+        0.6,
+        0.5,
+    ),
 ];
 
 /// Measures the time to create, scale, update and remove a service. Compares Docker Swarm with meshd's Docker runtime
@@ -78,7 +88,13 @@ pub fn versus_swarm(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         AtMost(theirs),
     ));
     let cost = idle_task_megabytes(&Lab::up(1, 1)?)?;
-    rows.push(Row::new("memory overhead per idle native task", "", cost, "MB", AtMost(3.0)));
+    rows.push(Row::new(
+        "memory overhead per idle native task",
+        "",
+        cost,
+        "MB",
+        AtMost(3.0),
+    ));
     Ok(())
 }
 
@@ -88,7 +104,10 @@ fn idle_task_megabytes(lab: &Lab) -> Result<f64, BenchError> {
     let daemon = lab.pid(1)?;
     let kibibytes = |pid: &dyn std::fmt::Display| -> Result<f64, BenchError> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-        let line = text.lines().find_map(|line| line.strip_prefix("Pss:")).ok_or("no Pss in /proc")?;
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix("Pss:"))
+            .ok_or("no Pss in /proc")?;
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     };
     let before = kibibytes(&daemon)?;
@@ -112,18 +131,27 @@ fn lifecycle(socket: &Path, engine: Option<&Path>) -> Result<Lifecycle, BenchErr
 
     let (id, create) = timed(|| create(&mut client, FEW))?;
     let ((), scale) = timed(|| {
-        change(&mut client, &id, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(MANY))?;
+        change(&mut client, &id, |spec| {
+            spec["Mode"]["Replicated"]["Replicas"] = json!(MANY);
+        })?;
         wait_running(&mut client, &id, MANY)
     })?;
     let ((), update) = timed(|| {
-        change(&mut client, &id, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1))?;
+        change(&mut client, &id, |spec| {
+            spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+        })?;
         wait("the update to complete", || {
             let found = client.get(&format!("/services/{id}"))?.json()?;
             Ok((found["UpdateStatus"]["State"] == "completed").then_some(()))
         })
     })?;
     let ((), remove) = timed(|| remove(&mut client, &id, engine))?;
-    Ok(Lifecycle { create, scale, update, remove })
+    Ok(Lifecycle {
+        create,
+        scale,
+        update,
+        remove,
+    })
 }
 
 fn timed<T>(step: impl FnOnce() -> Result<T, BenchError>) -> Result<(T, Duration), BenchError> {
@@ -139,7 +167,10 @@ fn create(client: &mut Client, replicas: usize) -> Result<String, BenchError> {
         "UpdateConfig": {"Parallelism": 10, "Monitor": 1_000_000},
     });
     let made = client.post("/services/create", &spec)?.json()?;
-    let id = made["ID"].as_str().ok_or("the response has no service ID")?.to_owned();
+    let id = made["ID"]
+        .as_str()
+        .ok_or("the response has no service ID")?
+        .to_owned();
     wait_running(client, &id, replicas)?;
     Ok(id)
 }
@@ -149,7 +180,9 @@ fn change(client: &mut Client, service: &str, edit: impl FnOnce(&mut Value)) -> 
     let mut spec = found["Spec"].clone();
     edit(&mut spec);
     let version = &found["Version"]["Index"];
-    client.post(&format!("/services/{service}/update?version={version}"), &spec)?.json()?;
+    client
+        .post(&format!("/services/{service}/update?version={version}"), &spec)?
+        .json()?;
     Ok(())
 }
 
@@ -157,7 +190,9 @@ fn change(client: &mut Client, service: &str, edit: impl FnOnce(&mut Value)) -> 
 /// containers at all.
 fn remove(client: &mut Client, service: &str, engine: Option<&Path>) -> Result<(), BenchError> {
     client.delete(&format!("/services/{service}"))?.json()?;
-    wait("the tasks to be removed", || Ok(tasks_of(client, service)?.is_empty().then_some(())))?;
+    wait("the tasks to be removed", || {
+        Ok(tasks_of(client, service)?.is_empty().then_some(()))
+    })?;
     let Some(engine) = engine else { return Ok(()) };
     let mut engine = Client::open(engine, TIMEOUT)?;
     wait("the containers to be removed", || {

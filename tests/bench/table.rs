@@ -52,12 +52,21 @@ impl Row {
     /// Creates a row that explains why a measurement is missing.
     pub fn not_measured(label: &str, why: &str) -> Self {
         let ours = format!("not measured: {why}");
-        Self { label: label.to_owned(), reference: String::new(), ours, target: String::new(), meets: None }
+        Self {
+            label: label.to_owned(),
+            reference: String::new(),
+            ours,
+            target: String::new(),
+            meets: None,
+        }
     }
 
     /// Appends `note` to the result, in parentheses. For example, a note can give the range of the samples.
     pub fn with(self, note: &str) -> Self {
-        Self { ours: format!("{} ({note})", self.ours), ..self }
+        Self {
+            ours: format!("{} ({note})", self.ours),
+            ..self
+        }
     }
 }
 
@@ -72,7 +81,11 @@ pub struct Table {
 
 impl Table {
     pub fn new(name: &'static str, reference: &'static str) -> Self {
-        Self { name, reference, rows: Vec::new() }
+        Self {
+            name,
+            reference,
+            rows: Vec::new(),
+        }
     }
 
     /// Returns the number of rows that miss their target.
@@ -93,10 +106,19 @@ impl fmt::Display for Table {
         };
         let head = [self.name, self.reference, "mesh", "target", ""].map(str::to_owned);
         let lines: Vec<[String; 5]> = std::iter::once(head).chain(self.rows.iter().map(cells)).collect();
-        let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+        let width = |column: usize| {
+            lines
+                .iter()
+                .map(|line| line[column].chars().count())
+                .max()
+                .unwrap_or(0)
+        };
         let widths: [usize; 5] = std::array::from_fn(width);
         for line in &lines {
-            let cells = line.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
+            let cells = line
+                .iter()
+                .zip(widths)
+                .map(|(cell, width)| format!("{cell:width$}"));
             writeln!(f, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
         }
         Ok(())

@@ -32,13 +32,20 @@ pub struct Comparison {
 impl Comparison {
     /// Returns the baseline, the paths through mesh and those through other systems, in that order.
     pub fn paths(&self) -> Vec<&NetPath> {
-        [&self.routed].into_iter().chain(self.ours.iter().chain(&self.others).map(|(_, path)| path)).collect()
+        [&self.routed]
+            .into_iter()
+            .chain(self.ours.iter().chain(&self.others).map(|(_, path)| path))
+            .collect()
     }
 
     /// Returns a row for each path through mesh, given the throughput of each of [`Self::paths`] under `load`.
     fn rows(&self, load: Load, reached: &[Throughput]) -> Vec<Row> {
         let (ours, theirs) = reached[1..].split_at(self.ours.len());
-        let others = self.others.iter().zip(theirs).map(|((name, _), it)| format!("{name} {:.2}", it.ratio));
+        let others = self
+            .others
+            .iter()
+            .zip(theirs)
+            .map(|((name, _), it)| format!("{name} {:.2}", it.ratio));
         let others = others.collect::<Vec<_>>().join(", ");
         let rows = self.ours.iter().zip(ours).map(|((what, _), it)| {
             let label = format!("{}, {what}", load.name());
@@ -91,7 +98,11 @@ impl Systems {
             },
         ];
         peers.extend([bare, bridge]);
-        Ok(Self { world, _peers: peers, comparisons })
+        Ok(Self {
+            world,
+            _peers: peers,
+            comparisons,
+        })
     }
 }
 
@@ -173,7 +184,10 @@ pub fn without_decap_flag(rows: &mut Vec<Row>) -> Result<(), BenchError> {
 /// Measures how much mesh slows down traffic that is not its own: that of host processes, and routed packets.
 pub fn foreign(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
-        let (world, bare) = (World::with_service(2, 1).await, Peer::bare(|routed| &routed.host).await?);
+        let (world, bare) = (
+            World::with_service(2, 1).await,
+            Peer::bare(|routed| &routed.host).await?,
+        );
         let nodes = [bare.routed(), &Routed::through(&world).await?];
         for load in TCP.into_iter().chain([Load::Datagrams]) {
             for (what, paths) in [
@@ -204,7 +218,13 @@ pub fn feature_cost(
     let reached = rates(&paths, load)?[2];
     Ok([
         Row::without_target(load.name(), others, reached.ratio, BASELINE).with(&load.show(reached.rate)),
-        Row::new(load.name(), "", reached.ratio_to_previous, unit, Target::AtLeast(target)),
+        Row::new(
+            load.name(),
+            "",
+            reached.ratio_to_previous,
+            unit,
+            Target::AtLeast(target),
+        ),
     ])
 }
 
@@ -219,10 +239,18 @@ pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         }
         worlds[0].apply().await;
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let [off, on] = worlds
+            .each_ref()
+            .map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
         let bare = Peer::bare(|routed| &routed.across).await?;
         for load in TCP {
-            rows.extend(feature_cost([&bare.path, &off, &on], load, "", "× metrics off", 0.97)?);
+            rows.extend(feature_cost(
+                [&bare.path, &off, &on],
+                load,
+                "",
+                "× metrics off",
+                0.97,
+            )?);
         }
         Ok(())
     })
@@ -236,14 +264,27 @@ pub fn encrypted(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         tunnels[0].configure(&worlds[1].keys(0, &[1], &[2]));
         tunnels[1].configure(&worlds[1].keys(1, &[2], &[1]));
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
-        let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
-        let peer = Peer::wireguard_go().await.inspect_err(|error| println!("skipping wireguard-go: {error}"));
-        let paths: Vec<_> = [&off, &on].into_iter().chain(peer.iter().map(|peer| &peer.path)).collect();
-        for (load, target) in
-            [(Load::Concurrent, 1.7), (Load::Requests, 5.0), (Load::Connections, 3.9), (Load::Stream, 8.4)]
-        {
+        let [off, on] = worlds
+            .each_ref()
+            .map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
+        let peer = Peer::wireguard_go()
+            .await
+            .inspect_err(|error| println!("skipping wireguard-go: {error}"));
+        let paths: Vec<_> = [&off, &on]
+            .into_iter()
+            .chain(peer.iter().map(|peer| &peer.path))
+            .collect();
+        for (load, target) in [
+            (Load::Concurrent, 1.7),
+            (Load::Requests, 5.0),
+            (Load::Connections, 3.9),
+            (Load::Stream, 8.4),
+        ] {
             let reached = rates(&paths, load)?;
-            let other = reached.get(2).map(|it| format!("{:.2}", it.ratio.recip())).unwrap_or_default();
+            let other = reached
+                .get(2)
+                .map(|it| format!("{:.2}", it.ratio.recip()))
+                .unwrap_or_default();
             let row = Row::new(
                 load.name(),
                 &other,

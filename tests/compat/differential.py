@@ -2,7 +2,7 @@
 
 Sends the requests in scenario.py to a Docker Engine and to meshd, and compares the status and every field of the
 responses. Fails if a difference is not in the table in docs/project/compatibility.md, or if a row of the table matches
-no difference. tests/lab/compat.rs starts both daemons.
+no difference. tests/lab/clients/docker_api.rs starts both daemons.
 """
 
 import fnmatch

@@ -22,7 +22,12 @@ use crate::world::{Node, PUBLISHED, TARGET, VNI, World, shell};
 async fn world(tasks: u8, balancing: Balancing) -> World {
     let mut world = World::with_service(3, 3).await;
     for id in 4..=tasks {
-        world.add_task(id.into(), usize::from(id - 1) % 3, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));
+        world.add_task(
+            id.into(),
+            usize::from(id - 1) % 3,
+            VNI,
+            Ipv4Addr::new(10, 0, 1, 10 + id),
+        );
     }
     world.published[0].balancing = balancing;
     set_backends(&mut world, 1..=tasks.into()).await;
@@ -39,12 +44,19 @@ async fn set_backends(world: &mut World, backends: impl IntoIterator<Item = Endp
     world.published.truncate(1);
     let port = &mut world.published[0];
     port.backends = backends.into_iter().collect();
-    port.inactive = world.tasks.iter().map(|task| task.id).filter(|id| !port.backends.contains(id)).collect();
+    port.inactive = world
+        .tasks
+        .iter()
+        .map(|task| task.id)
+        .filter(|id| !port.backends.contains(id))
+        .collect();
     world.apply().await;
 }
 
 fn connect(world: &World, to: Ipv4Addr, count: usize) -> Vec<EchoConnection> {
-    (0..count).map(|_| tcp(&world.client, (to, PUBLISHED)).unwrap()).collect()
+    (0..count)
+        .map(|_| tcp(&world.client, (to, PUBLISHED)).unwrap())
+        .collect()
 }
 
 #[track_caller]
@@ -76,25 +88,51 @@ async fn maglev_connections_survive_rolling_update() {
 }
 
 async fn assert_connections_survive_update(method: Option<Method>) {
-    let mut world = world(60, Balancing { method, affinity: false }).await;
+    let mut world = world(
+        60,
+        Balancing {
+            method,
+            affinity: false,
+        },
+    )
+    .await;
     set_backends(&mut world, 28..=30).await;
     let mut connections = connect(&world, world.nodes[0].address, 100);
     for replaced in 0..=30 {
         forget(&world.nodes[0], |flow| flow.kind == Kind::Remote as u8);
-        world.reply = if replaced % 2 == 0 { IngressReply::Through } else { IngressReply::Direct };
+        world.reply = if replaced % 2 == 0 {
+            IngressReply::Through
+        } else {
+            IngressReply::Direct
+        };
         set_backends(&mut world, replaced + 1..=replaced + 30).await;
         assert_all_alive(&mut connections);
     }
-    assert!(connections.iter_mut().all(|connection| connection.echo(200_000).unwrap()));
+    assert!(
+        connections
+            .iter_mut()
+            .all(|connection| connection.echo(200_000).unwrap())
+    );
     assert!(world.nodes[1].packets("not-owned").await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_survive_adding_backend_on_unreachable_node() {
-    let mut world = world(3, Balancing { method: Some(Method::Maglev), affinity: false }).await;
+    let mut world = world(
+        3,
+        Balancing {
+            method: Some(Method::Maglev),
+            affinity: false,
+        },
+    )
+    .await;
     set_backends(&mut world, [3]).await;
     let mut connections = connect(&world, world.nodes[0].address, 20);
-    Netlink::open(&world.switch).unwrap().set_up("n1", false).await.unwrap();
+    Netlink::open(&world.switch)
+        .unwrap()
+        .set_up("n1", false)
+        .await
+        .unwrap();
     set_backends(&mut world, [1, 3]).await;
     assert_all_alive(&mut connections);
 }
@@ -111,7 +149,11 @@ async fn connections_survive_floating_ip_moving_between_nodes() {
         // TCP stack would answer a client's delayed ACK with an RST.
         node.dataplane().resync().await.unwrap();
         let mac = netlink.link("eth0").await.unwrap().mac.unwrap();
-        Netlink::open(&world.client).unwrap().set_neighbour("eth0", floating.addr(), mac).await.unwrap();
+        Netlink::open(&world.client)
+            .unwrap()
+            .set_neighbour("eth0", floating.addr(), mac)
+            .await
+            .unwrap();
         assert_all_alive(&mut connections);
         connections.extend(connect(&world, Ipv4Addr::new(192, 0, 2, 99), 6));
         assert_all_alive(&mut connections);
@@ -130,21 +172,36 @@ async fn configure_all(world: &World, arguments: &str, address: Ipv4Addr, is_own
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), noticed).await.expect(arguments);
+        tokio::time::timeout(Duration::from_secs(20), noticed)
+            .await
+            .expect(arguments);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn floating_address_on_every_node_serves_published_port() {
-    let world = world(3, Balancing { method: Some(Method::RoundRobin), affinity: false }).await;
+    let world = world(
+        3,
+        Balancing {
+            method: Some(Method::RoundRobin),
+            affinity: false,
+        },
+    )
+    .await;
     let floating = Ipv4Addr::new(198, 51, 100, 3);
-    for add in
-        ["address add 198.51.100.3/32", "route add local 198.51.100.3", "route add local 198.51.100.0/30"]
-    {
+    for add in [
+        "address add 198.51.100.3/32",
+        "route add local 198.51.100.3",
+        "route add local 198.51.100.0/30",
+    ] {
         configure_all(&world, add, floating, true).await;
         let mut connections = Vec::new();
         for node in &world.nodes {
-            shell(&world.client, &format!("ip route replace {floating} via {}", node.address)).unwrap();
+            shell(
+                &world.client,
+                &format!("ip route replace {floating} via {}", node.address),
+            )
+            .unwrap();
             connections.extend(connect(&world, floating, 3));
             assert_all_alive(&mut connections);
         }
@@ -159,20 +216,40 @@ async fn floating_address_on_every_node_serves_published_port() {
 async fn loopback_and_catch_all_routes_are_not_floating_addresses() {
     let world = World::new(1).await;
     let node = &world.nodes[0];
-    for route in ["127.0.0.9", "169.254.1.1", "10.0.0.0/26", "203.0.113.2 table 100", "203.0.113.1"] {
+    for route in [
+        "127.0.0.9",
+        "169.254.1.1",
+        "10.0.0.0/26",
+        "203.0.113.2 table 100",
+        "203.0.113.1",
+    ] {
         shell(&node.netns, &format!("ip route add local {route} dev lo")).unwrap();
     }
-    let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into()).await.unwrap();
-    assert_eq!(found.addresses, [node.address, Ipv4Addr::new(203, 0, 113, 1)].into());
+    let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into())
+        .await
+        .unwrap();
+    assert_eq!(
+        found.addresses,
+        [node.address, Ipv4Addr::new(203, 0, 113, 1)].into()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn maglev_remaps_few_flows_on_backend_removal() {
-    let mut world = world(5, Balancing { method: Some(Method::Maglev), affinity: false }).await;
+    let mut world = world(
+        5,
+        Balancing {
+            method: Some(Method::Maglev),
+            affinity: false,
+        },
+    )
+    .await;
     let backends = |world: &World| -> Vec<String> {
         let backend = |port| {
             let connection = tcp_from(&world.client, port, (world.nodes[0].address, PUBLISHED)).unwrap();
-            socket2::SockRef::from(connection.stream()).set_linger(Some(Duration::ZERO)).unwrap();
+            socket2::SockRef::from(connection.stream())
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
             connection.name
         };
         (20_000..20_100).map(backend).collect()
@@ -180,13 +257,24 @@ async fn maglev_remaps_few_flows_on_backend_removal() {
     let before = backends(&world);
     world.nodes.iter().for_each(|node| forget(node, |_| true));
     set_backends(&mut world, 2..=5).await;
-    let moved = before.iter().zip(backends(&world)).filter(|(old, new)| *old != new && *old != "1").count();
+    let moved = before
+        .iter()
+        .zip(backends(&world))
+        .filter(|(old, new)| *old != new && *old != "1")
+        .count();
     assert!(moved <= 3 && BTreeSet::from_iter(before).len() == 5, "{moved}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn least_connections_prefers_less_loaded_backend() {
-    let mut world = world(3, Balancing { method: Some(Method::LeastConnections), affinity: false }).await;
+    let mut world = world(
+        3,
+        Balancing {
+            method: Some(Method::LeastConnections),
+            affinity: false,
+        },
+    )
+    .await;
     set_backends(&mut world, [1, 2]).await;
     // Stop the garbage collector, whose periodic recount can overwrite the programs' counts with older ones.
     world.nodes[0].dataplane = None;
@@ -197,15 +285,29 @@ async fn least_connections_prefers_less_loaded_backend() {
         connection.stream().shutdown(std::net::Shutdown::Write).unwrap();
         std::io::copy(connection, &mut std::io::sink()).unwrap();
     }
-    assert!(connect(&world, world.nodes[0].address, 8).iter().all(|connection| connection.name == "2"));
+    assert!(
+        connect(&world, world.nodes[0].address, 8)
+            .iter()
+            .all(|connection| connection.name == "2")
+    );
     drop(kept);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn affinity_keeps_client_on_one_backend_until_that_backend_drains() {
-    let mut world = world(12, Balancing { method: None, affinity: true }).await;
+    let mut world = world(
+        12,
+        Balancing {
+            method: None,
+            affinity: true,
+        },
+    )
+    .await;
     let only_backend = |world: &World| {
-        let connections = world.nodes.iter().flat_map(|node| connect(world, node.address, 4));
+        let connections = world
+            .nodes
+            .iter()
+            .flat_map(|node| connect(world, node.address, 4));
         let mut names: BTreeSet<String> = connections.map(|connection| connection.name).collect();
         assert_eq!(names.len(), 1);
         names.pop_first().unwrap().parse::<EndpointId>().unwrap()

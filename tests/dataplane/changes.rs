@@ -17,12 +17,19 @@ use crate::world::{PUBLISHED, TARGET, VNI, World};
 ///
 /// `first` is the initial state. Its entries serve as templates for new VIPs, published ports and endpoints.
 fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
-    let (id, address) =
-        (rng.random_range(2..40), IpAddr::from(Ipv4Addr::new(10, 0, 1, rng.random_range(2..90))));
+    let (id, address) = (
+        rng.random_range(2..40),
+        IpAddr::from(Ipv4Addr::new(10, 0, 1, rng.random_range(2..90))),
+    );
     // Include the service names `costarring` and `liquid` to exercise hash collisions. They have the same FNV-1a hash.
     let service =
         ["costarring", "liquid", "a", "b", "c", "d", "e", "f"][rng.random_range(..8_usize)].to_owned();
-    let backends = state.endpoints.keys().copied().filter(|_| rng.random_ratio(1, 10)).collect();
+    let backends = state
+        .endpoints
+        .keys()
+        .copied()
+        .filter(|_| rng.random_ratio(1, 10))
+        .collect();
     match rng.random_range(0..12) {
         0..=2 => {
             let location = Location::Remote(*state.peers.first().unwrap());
@@ -42,7 +49,14 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
         }
         3 => drop(state.endpoints.remove(&id)),
         4 => {
-            let mut vip = Vip { address, service, backends, proxied: None, hold: None, ..first.vips[0] };
+            let mut vip = Vip {
+                address,
+                service,
+                backends,
+                proxied: None,
+                hold: None,
+                ..first.vips[0]
+            };
             vip.balancing.method = rng.random_ratio(1, 8).then_some(Method::Maglev);
             state.vips.insert(rng.random_range(..=state.vips.len()), vip);
         }
@@ -55,7 +69,11 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
                 ..first.published[0].clone()
             });
         }
-        6 if !state.kept_addresses.iter().any(|kept| kept.given_up.contains(&address)) => {
+        6 if !state
+            .kept_addresses
+            .iter()
+            .any(|kept| kept.given_up.contains(&address)) =>
+        {
             let (leads_to, given_up) = (KeptFor::Backends(backends), [address].into());
             state.kept_addresses.push(KeptAddresses {
                 vni: VNI,
@@ -86,12 +104,20 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_resync_has_nothing_to_repair_after_incremental_updates() {
     let world = World::with_service(2, 2).await;
-    let (dataplane, first, mut rng) = (world.nodes[0].dataplane(), world.state(0), StdRng::seed_from_u64(1));
+    let (dataplane, first, mut rng) = (
+        world.nodes[0].dataplane(),
+        world.state(0),
+        StdRng::seed_from_u64(1),
+    );
     let mut state = first.clone();
     for step in 0..mesh_tests::count(1_000, 10_000) {
         (0..=step % 3).for_each(|_| change(&mut state, &first, &mut rng));
         let report = dataplane.apply(state.clone()).await.unwrap();
-        assert_eq!(report.left_out, remove_invalid(&mut state).unwrap(), "step {step}");
+        assert_eq!(
+            report.left_out,
+            remove_invalid(&mut state).unwrap(),
+            "step {step}"
+        );
         if step % 5 != 0 {
             continue;
         }

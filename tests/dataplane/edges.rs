@@ -17,10 +17,25 @@ async fn dataplane_does_not_affect_host_traffic() {
     tcp_server(&one.netns, 9000, "host");
     udp_server(&one.netns, Ipv4Addr::UNSPECIFIED, PUBLISHED + 1, "host");
     tcp_server(&world.client, 9000, "client");
-    assert!(tcp(&world.client, (one.address, 9000)).unwrap().echo(1 << 20).unwrap());
-    assert!(tcp(&two.netns, (one.address, 9000)).unwrap().echo(1 << 20).unwrap());
+    assert!(
+        tcp(&world.client, (one.address, 9000))
+            .unwrap()
+            .echo(1 << 20)
+            .unwrap()
+    );
+    assert!(
+        tcp(&two.netns, (one.address, 9000))
+            .unwrap()
+            .echo(1 << 20)
+            .unwrap()
+    );
     assert!(tcp(&one.netns, (CLIENT, 9000)).unwrap().echo(1 << 20).unwrap());
-    assert_eq!(udp_echo(&udp(&world.client, (one.address, PUBLISHED + 1)), "hello").unwrap().0, "host");
+    assert_eq!(
+        udp_echo(&udp(&world.client, (one.address, PUBLISHED + 1)), "hello")
+            .unwrap()
+            .0,
+        "host"
+    );
     assert!(ping(&world.client, CLIENT, one.address, 1472));
     assert!(ping(&one.netns, one.address, CLIENT, 1472));
 }
@@ -30,12 +45,23 @@ async fn dataplane_does_not_affect_host_traffic() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tunnel_packets_obey_ipsec_policies() {
     let mut world = World::with_service(2, 1).await;
-    let reaches =
-        |world: &World| ping(&world.task(1).netns, world.task(1).address, world.task(2).address, 56);
+    let reaches = |world: &World| {
+        ping(
+            &world.task(1).netns,
+            world.task(1).address,
+            world.task(2).address,
+            56,
+        )
+    };
     assert!(reaches(&world));
     let [from, to] = [0, 1].map(|node: usize| world.nodes[node].address.to_string());
-    let policy = ["xfrm", "policy", "add", "src", &from, "dst", &to, "dir", "out", "action", "block"];
-    let added = world.nodes[0].netns.run(|| Command::new("ip").args(policy).status()).unwrap();
+    let policy = [
+        "xfrm", "policy", "add", "src", &from, "dst", &to, "dir", "out", "action", "block",
+    ];
+    let added = world.nodes[0]
+        .netns
+        .run(|| Command::new("ip").args(policy).status())
+        .unwrap();
     assert!(added.unwrap().success());
     world.nodes[0].open().await;
     world.apply().await;
@@ -69,7 +95,10 @@ async fn task_reaches_itself_through_vip() {
         "hairpin flows should have the gateway as source address"
     );
     assert!(connection.echo(1 << 20).unwrap());
-    assert_eq!(udp_echo(&udp(&task.netns, (VIP, TARGET)), "hello").unwrap().0, "1");
+    assert_eq!(
+        udp_echo(&udp(&task.netns, (VIP, TARGET)), "hello").unwrap().0,
+        "1"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,11 +152,22 @@ async fn fragmented_datagrams_reach_task_directly_and_through_load_balancer() {
     for (from, to, what) in [
         (&two.netns, (one.address, TARGET), "task to task"),
         (&two.netns, (VIP, TARGET), "virtual address"),
-        (&world.client, (world.nodes[0].address, PUBLISHED), "published port at the backend's node"),
-        (&world.client, (world.nodes[1].address, PUBLISHED), "published port at another node"),
+        (
+            &world.client,
+            (world.nodes[0].address, PUBLISHED),
+            "published port at the backend's node",
+        ),
+        (
+            &world.client,
+            (world.nodes[1].address, PUBLISHED),
+            "published port at another node",
+        ),
     ] {
         assert_eq!(
-            udp_echo(&udp(from, to), &large).map(|answer| answer.0).ok().as_deref(),
+            udp_echo(&udp(from, to), &large)
+                .map(|answer| answer.0)
+                .ok()
+                .as_deref(),
             Some("1"),
             "{what}"
         );
@@ -168,7 +208,11 @@ async fn task_traffic_creates_no_arp_entries() {
         std::fs::read_to_string("/proc/thread-self/net/arp").unwrap()
     };
     let known = world.task(1).netns.run(send).unwrap();
-    assert_eq!(known.lines().count(), 1, "the ARP table should contain only its header: {known}");
+    assert_eq!(
+        known.lines().count(),
+        1,
+        "the ARP table should contain only its header: {known}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -189,7 +233,9 @@ async fn vxlan_packets_from_non_peers_are_dropped() {
     // Build the VXLAN, Ethernet, IPv4 and UDP headers of a datagram that appears to come from the second node's task.
     let mut packet = vec![8, 0, 0, 0, 0, 0x10, 0x01, 0];
     packet.extend([0x02, 0x42, 10, 0, 1, 3, 0x02, 0x42, 10, 0, 1, 4, 8, 0]);
-    packet.extend([0x45, 0, 0, 30, 0, 1, 0x40, 0, 64, 17, 0x24, 0xc8, 10, 0, 1, 4, 10, 0, 1, 3]);
+    packet.extend([
+        0x45, 0, 0, 30, 0, 1, 0x40, 0, 64, 17, 0x24, 0xc8, 10, 0, 1, 4, 10, 0, 1, 3,
+    ]);
     packet.extend([0x27, 0x0f, 0x27, 0x0f, 0, 10, 0, 0, b'h', b'i']);
     let mut buffer = [0; 16];
     let send = |from: &World, peer: bool| {
@@ -202,7 +248,11 @@ async fn vxlan_packets_from_non_peers_are_dropped() {
             .unwrap();
     };
     send(&world, true);
-    assert_eq!(listening.recv(&mut buffer).unwrap(), 2, "the packet should be accepted from a peer");
+    assert_eq!(
+        listening.recv(&mut buffer).unwrap(),
+        2,
+        "the packet should be accepted from a peer"
+    );
     send(&world, false);
     assert!(listening.recv(&mut buffer).is_err());
     assert_eq!(world.nodes[0].drops("not-peer").await, 1);
@@ -220,7 +270,12 @@ async fn network_mtu_change_applies_to_running_tasks() {
         !ping(&world.task(1).netns, one, two, 1273),
         "the task's interface should reject packets above its MTU"
     );
-    assert!(tcp(&world.task(1).netns, (two, TARGET)).unwrap().echo(1 << 20).unwrap());
+    assert!(
+        tcp(&world.task(1).netns, (two, TARGET))
+            .unwrap()
+            .echo(1 << 20)
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,7 +288,10 @@ async fn vlan_tagged_frames_from_tasks_are_dropped() {
     let node = &world.nodes[0];
     let deadline = Instant::now() + Duration::from_secs(30);
     while node.drops("ether-type").await == 0 {
-        assert!(Instant::now() < deadline, "the frame was not dropped because of its EtherType");
+        assert!(
+            Instant::now() < deadline,
+            "the frame was not dropped because of its EtherType"
+        );
         assert_eq!(node.packets("egress-out").await, 0);
     }
 }

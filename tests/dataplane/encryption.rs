@@ -26,8 +26,13 @@ async fn world() -> World {
 fn captured(mut wire: &Socket) -> Vec<Vec<u8>> {
     wire.set_nonblocking(true).unwrap();
     let mut buffer = vec![0; 1 << 16];
-    let all = std::iter::from_fn(|| wire.read(&mut buffer).ok().map(|length| buffer[..length].to_vec()));
-    all.filter(|frame| frame[12..14] == [8, 0] && frame[23] == 17).collect()
+    let all = std::iter::from_fn(|| {
+        wire.read(&mut buffer)
+            .ok()
+            .map(|length| buffer[..length].to_vec())
+    });
+    all.filter(|frame| frame[12..14] == [8, 0] && frame[23] == 17)
+        .collect()
 }
 
 fn contains_secret(frames: &[Vec<u8>]) -> bool {
@@ -37,7 +42,10 @@ fn contains_secret(frames: &[Vec<u8>]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_network_sends_no_plaintext_and_drops_traffic_without_keys() {
     let mut world = world().await;
-    let (wire, socket) = (frames(&world.switch, "n1"), udp(&world.task(2).netns, (VIP, TARGET)));
+    let (wire, socket) = (
+        frames(&world.switch, "n1"),
+        udp(&world.task(2).netns, (VIP, TARGET)),
+    );
     udp_echo(&socket, SECRET).unwrap();
     assert!(contains_secret(&captured(&wire)));
     let tunnels = world.encrypt().await;
@@ -47,21 +55,37 @@ async fn encrypted_network_sends_no_plaintext_and_drops_traffic_without_keys() {
     assert_eq!(captured(&wire).len(), 0);
     tunnels[0].configure(&world.keys(0, &[1], &[2]));
     tunnels[1].configure(&world.keys(1, &[66], &[1]));
-    assert!(udp_echo(&unanswered, SECRET).is_err(), "a key that the peer does not know should be rejected");
+    assert!(
+        udp_echo(&unanswered, SECRET).is_err(),
+        "a key that the peer does not know should be rejected"
+    );
     tunnels[1].configure(&world.keys(1, &[2], &[1]));
     for times in [1, 1, 1, 1_000] {
         udp_echo(&socket, &SECRET.repeat(times)).unwrap();
     }
     let seen = captured(&wire);
     assert!(seen.len() > 8 && !contains_secret(&seen));
-    assert!(ping(&world.task(2).netns, world.task(2).address, world.task(1).address, 1_368));
-    assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(10_000_000).unwrap());
+    assert!(ping(
+        &world.task(2).netns,
+        world.task(2).address,
+        world.task(1).address,
+        1_368
+    ));
+    assert!(
+        tcp(&world.task(2).netns, (VIP, TARGET))
+            .unwrap()
+            .echo(10_000_000)
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_and_plaintext_packets_are_dropped() {
     let mut world = world().await;
-    let (wire, socket) = (frames(&world.switch, "n1"), udp(&world.task(2).netns, (VIP, TARGET)));
+    let (wire, socket) = (
+        frames(&world.switch, "n1"),
+        udp(&world.task(2).netns, (VIP, TARGET)),
+    );
     // Disable offloads, so that the captured frames are valid when they are replayed.
     for node in &world.nodes {
         shell(&node.netns, "ethtool -K eth0 tx off tx-udp-segmentation off").unwrap();
@@ -95,7 +119,10 @@ async fn published_hop_neither_sends_nor_accepts_plaintext() {
             udp_echo(&socket, &SECRET.repeat(times)).unwrap();
         }
         assert!(!contains_secret(&captured(&wire)));
-        let request = plaintext.iter().find(|frame| contains_secret(std::slice::from_ref(frame))).unwrap();
+        let request = plaintext
+            .iter()
+            .find(|frame| contains_secret(std::slice::from_ref(frame)))
+            .unwrap();
         wire.send(request).unwrap();
         udp_echo(&socket, "expect no duplicate reply before this one").unwrap();
         assert_eq!(world.nodes[0].drops("unencrypted").await, 1);
@@ -118,10 +145,12 @@ async fn key_rotation_loses_no_packets_whichever_node_updates_first() {
         let old = new - 1;
         let in_turn = [(0, new, old), (1, old, new), (1, new, new), (0, new, new)];
         let at_once = [(0, new, old), (1, new, old), (0, new, new), (1, new, new)];
-        [in_turn, at_once][usize::from(new % 2)].into_iter().all(|(node, own, other)| {
-            configure(node, own, other);
-            (0..20).all(|_| udp_echo(&between, "between").is_ok())
-        })
+        [in_turn, at_once][usize::from(new % 2)]
+            .into_iter()
+            .all(|(node, own, other)| {
+                configure(node, own, other);
+                (0..20).all(|_| udp_echo(&between, "between").is_ok())
+            })
     };
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -142,12 +171,28 @@ async fn external_packet_with_spoofed_overlay_source_is_dropped() {
     world.add_interface(9, 1, VNI + 1, [10, 0, 2, 3].into());
     world.apply().await;
     // Disable `rp_filter` in the task. The `resync` call below must enable it again.
-    shell(&world.task(1).netns, "echo 0 >/proc/sys/net/ipv4/conf/eth0/rp_filter").unwrap();
+    shell(
+        &world.task(1).netns,
+        "echo 0 >/proc/sys/net/ipv4/conf/eth0/rp_filter",
+    )
+    .unwrap();
     world.nodes[0].dataplane().resync().await.unwrap();
-    let server = world.task(1).netns.run(|| std::net::UdpSocket::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
+    let server = world
+        .task(1)
+        .netns
+        .run(|| std::net::UdpSocket::bind(("0.0.0.0", TARGET)))
+        .unwrap()
+        .unwrap();
     let datagram = [9, PUBLISHED, 8, 0].map(u16::to_be_bytes).concat();
     for source in [[10, 0, 2, 4], [10, 0, 3, 4]] {
-        raw(&world.client, source.into(), world.nodes[0].address, 17, &datagram).unwrap();
+        raw(
+            &world.client,
+            source.into(),
+            world.nodes[0].address,
+            17,
+            &datagram,
+        )
+        .unwrap();
     }
     assert_eq!(server.recv_from(&mut [0]).unwrap().1.to_string(), "10.0.3.4:9");
 }
@@ -169,11 +214,23 @@ async fn echo_with_drops(dropped: &str) -> f64 {
     shell(&world.nodes[0].netns, &rule).unwrap();
     let start = Instant::now();
     assert!(connection.echo(10_000_000).unwrap());
-    let counters =
-        world.task(2).netns.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp")).unwrap().unwrap();
-    let tcp: Vec<_> = counters.lines().rfind(|line| line.starts_with("Tcp:")).unwrap().split(' ').collect();
+    let counters = world
+        .task(2)
+        .netns
+        .run(|| std::fs::read_to_string("/proc/thread-self/net/snmp"))
+        .unwrap()
+        .unwrap();
+    let tcp: Vec<_> = counters
+        .lines()
+        .rfind(|line| line.starts_with("Tcp:"))
+        .unwrap()
+        .split(' ')
+        .collect();
     let [sent, resent] = [11, 12].map(|column| tcp[column].parse::<f64>().unwrap());
-    println!("{dropped}: resent {resent} of {sent} segments in {:?}", start.elapsed());
+    println!(
+        "{dropped}: resent {resent} of {sent} segments in {:?}",
+        start.elapsed()
+    );
     resent / sent
 }
 

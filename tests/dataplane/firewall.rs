@@ -25,11 +25,19 @@ async fn node_firewall_filters_task_traffic_by_input_interface() {
         tcp_server(&node.netns, 5432, "database");
         tcp_server(&node.netns, 9100, "exporter");
         udp_server(&node.netns, std::net::Ipv4Addr::UNSPECIFIED, 9100, "exporter");
-        let refused = tcp(&task.netns, (node.address, 5432)).err().map(|error| error.kind());
+        let refused = tcp(&task.netns, (node.address, 5432))
+            .err()
+            .map(|error| error.kind());
         assert_eq!(refused, Some(ErrorKind::ConnectionRefused));
         tcp(&node.netns, (node.address, 5432)).unwrap();
         for port in [9100, PUBLISHED] {
-            assert!(tcp(&task.netns, (node.address, port)).unwrap().echo(1_000_000).unwrap(), "{port}");
+            assert!(
+                tcp(&task.netns, (node.address, port))
+                    .unwrap()
+                    .echo(1_000_000)
+                    .unwrap(),
+                "{port}"
+            );
         }
         udp_echo(&udp(&task.netns, (node.address, 9100)), &"large".repeat(1000)).unwrap();
     }
@@ -47,6 +55,10 @@ async fn resync_repairs_mesh_host_veth_and_route() {
     ] {
         shell(&node.netns, damage).unwrap();
         node.dataplane().resync().await.unwrap();
-        assert_eq!(tcp(&world.task(1).netns, (node.address, 9100)).unwrap().name, "exporter", "{damage}");
+        assert_eq!(
+            tcp(&world.task(1).netns, (node.address, 9100)).unwrap().name,
+            "exporter",
+            "{damage}"
+        );
     }
 }

@@ -77,9 +77,15 @@ async fn idle_connections_survive_spoofed_segments_with_random_sequence_numbers(
     let mut idle: Vec<_> = (20_000..20_100).map(connect).collect();
     let sweep = || {
         let socket = RawSocket::new().unwrap();
-        for port in (10_000..30_000).cycle().take(mesh_tests::count(20_000, 2_000_000)) {
+        for port in (10_000..30_000)
+            .cycle()
+            .take(mesh_tests::count(20_000, 2_000_000))
+        {
             for flags in [RST, SYN, PSH_ACK, FIN_ACK] {
-                let (from, to) = (SocketAddrV4::new(CLIENT, port), SocketAddrV4::new(node, PUBLISHED));
+                let (from, to) = (
+                    SocketAddrV4::new(CLIENT, port),
+                    SocketAddrV4::new(node, PUBLISHED),
+                );
                 socket.send_segment(from, to, rand::random(), flags).unwrap();
             }
         }

@@ -8,7 +8,10 @@ use crate::world::{PUBLISHED, TARGET, VIP, World};
 
 async fn next(records: &mut Receiver<FlowRecord>, event: FlowEvent) -> FlowRecord {
     loop {
-        let record = tokio::time::timeout(TIMEOUT, records.recv()).await.unwrap().unwrap();
+        let record = tokio::time::timeout(TIMEOUT, records.recv())
+            .await
+            .unwrap()
+            .unwrap();
         if record.event == event {
             return record;
         }
@@ -22,7 +25,11 @@ async fn flow_record_contains_byte_totals_handshake_time_and_drop_reason() {
     udp_server(&world.task(1).netns, world.task(1).address, TARGET, "1");
     let routes = [
         (world.task(2).netns.clone(), (VIP, TARGET), FlowKind::Vip),
-        (world.client.clone(), (world.nodes[1].address, PUBLISHED), FlowKind::Published),
+        (
+            world.client.clone(),
+            (world.nodes[1].address, PUBLISHED),
+            FlowKind::Published,
+        ),
     ];
     for ((from, to, _), node) in routes.iter().zip([1, 0]) {
         let dataplane = world.nodes[node].dataplane();
@@ -37,8 +44,9 @@ async fn flow_record_contains_byte_totals_handshake_time_and_drop_reason() {
         for length in [100, 100, 100, 100, 4_000] {
             udp_echo(&socket, &"x".repeat(length)).unwrap();
         }
-        let flows =
-            dataplane.flows_where(1, |flow| socket.local_addr().unwrap() == flow.path.client).unwrap();
+        let flows = dataplane
+            .flows_where(1, |flow| socket.local_addr().unwrap() == flow.path.client)
+            .unwrap();
         assert_eq!(flows[0].figures.unwrap().sent, 4_400);
     }
     world.vips[0].backends.clear();
@@ -48,6 +56,9 @@ async fn flow_record_contains_byte_totals_handshake_time_and_drop_reason() {
     for (from, to, kind) in routes {
         assert!(tcp(&from, to).is_err());
         let path = next(&mut records, FlowEvent::Dropped("no-backend")).await.path;
-        assert_eq!((path.kind, path.service.as_deref(), path.frontend.port()), (kind, Some("web"), to.1));
+        assert_eq!(
+            (path.kind, path.service.as_deref(), path.frontend.port()),
+            (kind, Some("web"), to.1)
+        );
     }
 }

@@ -38,7 +38,9 @@ async fn routed(nodes: u8) -> World {
     let mut world = World::with_service(nodes, 0).await;
     world.networks.get_mut(&VNI).unwrap().internal = true;
     for task in &world.tasks {
-        world.policies.insert(task.id, Policy::of_routes(task.id.into(), [TARGET]));
+        world
+            .policies
+            .insert(task.id, Policy::of_routes(task.id.into(), [TARGET]));
         tcp_server(&task.netns, TARGET, "routed");
         tcp_server(&task.netns, 81, "private");
     }
@@ -47,7 +49,10 @@ async fn routed(nodes: u8) -> World {
 
 #[track_caller]
 fn assert_refused(from: &Netns, to: (Ipv4Addr, u16)) {
-    assert_eq!(tcp(from, to).map(drop).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        tcp(from, to).map(drop).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +95,12 @@ async fn other_node_cannot_pose_as_gateway() {
     assert!(ping(&apply(&world).await, SOURCE, world.task(2).address, 56));
     let rogue = world.nodes[2].dataplane();
     rogue.apply(state(&world, 2, 2)).await.unwrap();
-    assert!(!ping(&Netns::open(&rogue.gateway_netns()).unwrap(), SOURCE, world.task(2).address, 56));
+    assert!(!ping(
+        &Netns::open(&rogue.gateway_netns()).unwrap(),
+        SOURCE,
+        world.task(2).address,
+        56
+    ));
     assert!(world.nodes[1].drops("source-elsewhere").await > 0);
 }
 
@@ -107,7 +117,11 @@ async fn encrypted_task_exchanges_no_plaintext_with_gateway() {
         assert_eq!(node.packets("overlay-out").await, 0);
     }
     world.encryption = Encryption::Unused;
-    world.nodes[0].dataplane().apply(state(&world, 0, 0)).await.unwrap();
+    world.nodes[0]
+        .dataplane()
+        .apply(state(&world, 0, 0))
+        .await
+        .unwrap();
     assert!(!ping(&gateway, SOURCE, address, 56));
     assert!(world.nodes[1].drops("unencrypted").await > 0);
 }
@@ -115,7 +129,10 @@ async fn encrypted_task_exchanges_no_plaintext_with_gateway() {
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_namespace_survives_restart_until_unused() {
     let mut world = routed(1).await;
-    let (path, devices) = (world.nodes[0].dataplane().gateway_netns(), world.nodes[0].devices().await);
+    let (path, devices) = (
+        world.nodes[0].dataplane().gateway_netns(),
+        world.nodes[0].devices().await,
+    );
     let gateway = apply(&world).await;
     let mut open = tcp(&gateway, (world.task(1).address, TARGET)).unwrap();
     world.nodes[0].dataplane = None;

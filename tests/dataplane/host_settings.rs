@@ -13,13 +13,19 @@ async fn host_settings_are_restored_without_resync() {
     world.apply().await;
     let netns = &world.nodes[0].netns;
     for (damage, check) in [
-        ("echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 >/proc/sys/net/ipv4/ip_forward", FORWARDING),
+        (
+            "echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 >/proc/sys/net/ipv4/ip_forward",
+            FORWARDING,
+        ),
         (
             "ip link add side0 up type veth peer side1; ip route add default via 198.51.100.1 dev side0 onlink",
             "ip rule | grep -q ^4789:",
         ),
         ("ip rule del priority 4789", "ip rule | grep -q ^4789:"),
-        ("ip route del 169.254.53.55 table local", "ip route show table local | grep -q 169.254.53.55"),
+        (
+            "ip route del 169.254.53.55 table local",
+            "ip route show table local | grep -q 169.254.53.55",
+        ),
     ] {
         shell(netns, damage).unwrap();
         let restored = async {
@@ -27,7 +33,12 @@ async fn host_settings_are_restored_without_resync() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        assert!(tokio::time::timeout(Duration::from_secs(20), restored).await.is_ok(), "{damage}");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(20), restored)
+                .await
+                .is_ok(),
+            "{damage}"
+        );
     }
 }
 
@@ -48,7 +59,10 @@ async fn setting_that_cannot_be_restored_is_reported() {
     let node = &world.nodes[0];
     shell(&node.netns, "ip link set mesh-host down").unwrap();
     let errors = node.dataplane().restore_host_settings().await;
-    assert!(errors.iter().any(|error| error.to_string().contains("mesh-host")), "{errors:?}");
+    assert!(
+        errors.iter().any(|error| error.to_string().contains("mesh-host")),
+        "{errors:?}"
+    );
     node.dataplane().resync().await.unwrap();
     assert!(node.dataplane().restore_host_settings().await.is_empty());
 }
@@ -70,6 +84,10 @@ async fn routing_rule_exists_only_if_route_avoids_uplinks() {
             shell(&node.netns, &format!("ip route {change} {route}")).unwrap();
             assert!(node.dataplane().restore_host_settings().await.is_empty());
         }
-        assert_eq!(shell(&node.netns, "ip rule del priority 4789").is_ok(), is_needed, "{route}");
+        assert_eq!(
+            shell(&node.netns, "ip rule del priority 4789").is_ok(),
+            is_needed,
+            "{route}"
+        );
     }
 }

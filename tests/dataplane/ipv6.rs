@@ -34,13 +34,23 @@ fn exchange(netns: &Netns, to: impl Into<SocketAddr>, bytes: usize) -> IpAddr {
     let socket = udp(netns, to);
     socket.set_read_timeout(Some(TIMEOUT / 5)).unwrap();
     let mut attempts = (0..5).map(|_| udp_echo(&socket, &"x".repeat(4096)));
-    assert_eq!(attempts.find_map(Result::ok).expect("a reply to a datagram").1.ip(), connection.seen.ip());
+    assert_eq!(
+        attempts
+            .find_map(Result::ok)
+            .expect("a reply to a datagram")
+            .1
+            .ip(),
+        connection.seen.ip()
+    );
     connection.seen.ip()
 }
 
 #[track_caller]
 fn assert_fails_at_once(netns: &Netns, to: impl Into<SocketAddr>) {
-    assert_eq!(tcp(netns, to).err().map(|error| error.kind()), Some(ErrorKind::ConnectionRefused));
+    assert_eq!(
+        tcp(netns, to).err().map(|error| error.kind()),
+        Some(ErrorKind::ConnectionRefused)
+    );
 }
 
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -55,7 +65,13 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 /// of 1500, so only ICMP errors tell both ends about the path.
 fn narrow_path(world: &World) -> [Netns; 2] {
     let [far, middle] = [(); 2].map(|()| Netns::anonymous().unwrap());
-    let path = |netns| format!("/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(netns));
+    let path = |netns| {
+        format!(
+            "/proc/{}/fd/{}",
+            std::process::id(),
+            std::os::fd::AsRawFd::as_raw_fd(netns)
+        )
+    };
     let router = |rest: &str| format!("cd /proc/sys/net/ipv6/conf; echo 1 >all/forwarding; {rest}");
     for netns in [&world.client, &middle, &far] {
         shell(netns, "echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad").unwrap();
@@ -77,7 +93,11 @@ fn narrow_path(world: &World) -> [Netns; 2] {
     );
     shell(&far, &end).unwrap();
     for node in &world.nodes {
-        shell(&node.netns, &format!("ip route add default via {} dev eth0 onlink", ipv6(CLIENT))).unwrap();
+        shell(
+            &node.netns,
+            &format!("ip route add default via {} dev eth0 onlink", ipv6(CLIENT)),
+        )
+        .unwrap();
     }
     [far, middle]
 }
@@ -85,19 +105,33 @@ fn narrow_path(world: &World) -> [Netns; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_reach_task_on_node_without_ipv6_with_and_without_encryption() {
     let mut world = World::with_service(2, 2).await;
-    world.published.iter_mut().for_each(|port| port.backends = [2].into());
-    shell(&world.nodes[1].netns, "echo 1 | tee /proc/sys/net/ipv6/conf/*/disable_ipv6").unwrap();
+    world
+        .published
+        .iter_mut()
+        .for_each(|port| port.backends = [2].into());
+    shell(
+        &world.nodes[1].netns,
+        "echo 1 | tee /proc/sys/net/ipv6/conf/*/disable_ipv6",
+    )
+    .unwrap();
     world.enable_ipv6(1).await;
     serve(&world.task(2).netns, ANY);
     assert_eq!(exchange(&world.client, port(&world, 0), 20_000_000), ipv6(CLIENT));
-    assert_eq!(exchange(&world.nodes[0].netns, port(&world, 0), 1_000_000), port(&world, 0).ip());
+    assert_eq!(
+        exchange(&world.nodes[0].netns, port(&world, 0), 1_000_000),
+        port(&world, 0).ip()
+    );
     assert_eq!(
         exchange(&world.task(1).netns, port(&world, 0), 1_000_000),
         ipv6_address(world.ipv6.unwrap(), TASK_CLIENT)
     );
     assert_fails_at_once(&world.task(2).netns, (ipv6(CLIENT), TARGET));
     assert_eq!(
-        tcp(&world.client, (world.nodes[1].address, PUBLISHED)).unwrap().seen.ip().to_canonical(),
+        tcp(&world.client, (world.nodes[1].address, PUBLISHED))
+            .unwrap()
+            .seen
+            .ip()
+            .to_canonical(),
         CLIENT
     );
     shell(&world.nodes[1].netns, "test -z \"$(ip -6 address)\"").unwrap();
@@ -115,22 +149,36 @@ async fn cross_narrow_path(is_translated: bool, offloads: &str) {
         world.is_translated = is_translated;
         world.enable_ipv6(2).await;
         let [far, middle] = narrow_path(&world);
-        for (netns, link) in
-            world.nodes.iter().map(|node| (&node.netns, "eth0")).chain([(&far, "eth0"), (&middle, "thin")])
+        for (netns, link) in world
+            .nodes
+            .iter()
+            .map(|node| (&node.netns, "eth0"))
+            .chain([(&far, "eth0"), (&middle, "thin")])
         {
             shell(netns, &format!("ethtool -K {link} tx {offloads} rx {offloads}")).unwrap();
         }
         serve(
             &world.task(1).netns,
-            if is_translated { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { ANY.into() },
+            if is_translated {
+                IpAddr::from(Ipv4Addr::UNSPECIFIED)
+            } else {
+                ANY.into()
+            },
         );
         let handle = world.state(0).node.ipv6_settings().short_form(FAR.into());
         assert_eq!(
             exchange(&far, port(&world, node), 20_000_000),
-            if is_translated { IpAddr::from(handle) } else { FAR.into() }
+            if is_translated {
+                IpAddr::from(handle)
+            } else {
+                FAR.into()
+            }
         );
         serve(&far, ANY);
-        assert_eq!(exchange(&world.task(2).netns, (FAR, TARGET), 20_000_000), port(&world, 1).ip());
+        assert_eq!(
+            exchange(&world.task(2).netns, (FAR, TARGET), 20_000_000),
+            port(&world, 1).ip()
+        );
     }
 }
 
@@ -153,7 +201,10 @@ async fn task_reaches_its_node_and_keeps_connections_when_default_route_moves() 
     serve(&world.client, ANY);
     serve(&world.nodes[0].netns, ANY);
     let (node, task) = (ipv6(world.nodes[0].address), world.task(1).netns.clone());
-    assert_eq!(exchange(&task, (node, TARGET), 1_000_000), ipv6_address(world.ipv6.unwrap(), TASK_CLIENT));
+    assert_eq!(
+        exchange(&task, (node, TARGET), 1_000_000),
+        ipv6_address(world.ipv6.unwrap(), TASK_CLIENT)
+    );
     assert_fails_at_once(&task, (FAR, TARGET));
     let mut old = tcp(&task, (ipv6(CLIENT), TARGET)).unwrap();
 
@@ -167,7 +218,10 @@ async fn task_reaches_its_node_and_keeps_connections_when_default_route_moves() 
     }
     world.nodes[0].dataplane().apply(state.clone()).await.unwrap();
     assert!(old.echo(1000).unwrap());
-    assert_eq!(tcp(&task, (ipv6(CLIENT), TARGET)).unwrap().local.ip(), state.ipv6_address(9).unwrap());
+    assert_eq!(
+        tcp(&task, (ipv6(CLIENT), TARGET)).unwrap().local.ip(),
+        state.ipv6_address(9).unwrap()
+    );
     assert!(world.nodes[0].dataplane().resync().await.unwrap().is_empty());
 }
 
@@ -186,7 +240,11 @@ async fn flows_show_real_addresses_and_socket_statistics() {
             IpAddr::from(world.state(0).ipv6_address(1).unwrap())
         };
         let expected = [connection.local, port(&world, 0), (backend, TARGET).into()];
-        let flow = world.nodes[0].dataplane().flows_with_sockets(1, |_| true).unwrap().remove(0);
+        let flow = world.nodes[0]
+            .dataplane()
+            .flows_with_sockets(1, |_| true)
+            .unwrap()
+            .remove(0);
         assert!(flow.socket.is_some());
         for path in [flow.path, events.recv().await.unwrap().path] {
             assert_eq!([path.client, path.frontend, path.backend], expected);
@@ -200,9 +258,12 @@ async fn small_mtu_and_turning_ipv6_off_leave_ipv4_working() {
     world.enable_ipv6(1).await;
     serve(&world.task(1).netns, ANY);
     let seed = world.ipv6;
-    for (mtu, ipv6, works) in
-        [(1230, seed, false), (1280, seed, true), (1450, None, false), (1450, seed, true)]
-    {
+    for (mtu, ipv6, works) in [
+        (1230, seed, false),
+        (1280, seed, true),
+        (1450, None, false),
+        (1450, seed, true),
+    ] {
         (world.networks.get_mut(&VNI).unwrap().mtu, world.ipv6) = (mtu, ipv6);
         world.apply().await;
         if works {
@@ -211,16 +272,27 @@ async fn small_mtu_and_turning_ipv6_off_leave_ipv4_working() {
             assert_fails_at_once(&world.client, port(&world, 0));
             shell(&world.task(1).netns, "test -z \"$(ip -6 address show eth0)\"").unwrap();
         }
-        assert!(tcp(&world.client, (world.nodes[0].address, PUBLISHED)).unwrap().echo(100_000).unwrap());
-        assert!(world.nodes[0].dataplane().resync().await.unwrap().is_empty(), "{mtu} {ipv6:?}");
+        assert!(
+            tcp(&world.client, (world.nodes[0].address, PUBLISHED))
+                .unwrap()
+                .echo(100_000)
+                .unwrap()
+        );
+        assert!(
+            world.nodes[0].dataplane().resync().await.unwrap().is_empty(),
+            "{mtu} {ipv6:?}"
+        );
     }
 }
 
 /// Advertises the client as a router, with the prefix `2001:db8:a::/64` (RFC 4861 section 4.2).
 fn advertise(client: &Netns) {
     shell(client, "echo 1 >/proc/sys/net/ipv6/conf/all/forwarding").unwrap();
-    shell(client, "ip address add fe80::1/64 dev eth0 nodad; ip address add 2001:db8:a::1/64 dev eth0 nodad")
-        .unwrap();
+    shell(
+        client,
+        "ip address add fe80::1/64 dev eth0 nodad; ip address add 2001:db8:a::1/64 dev eth0 nodad",
+    )
+    .unwrap();
     let send = || {
         let link = nix::net::if_::if_nametoindex("eth0").unwrap();
         let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)).unwrap();
@@ -239,7 +311,9 @@ fn advertise(client: &Netns) {
             [0; 4],
         ];
         let prefix = Ipv6Addr::new(0x2001, 0xdb8, 0xa, 0, 0, 0, 0, 0).octets();
-        socket.send_to(&[head.as_flattened(), &prefix].concat(), &at("ff02::1")).unwrap();
+        socket
+            .send_to(&[head.as_flattened(), &prefix].concat(), &at("ff02::1"))
+            .unwrap();
     };
     client.run(send).unwrap();
 }
@@ -248,7 +322,11 @@ fn advertise(client: &Netns) {
 async fn host_keeps_advertised_addresses_and_route_through_start_repair_and_leave() {
     let mut world = World::new(1).await;
     let host = world.nodes[0].netns.clone();
-    shell(&host, "echo 2 >/proc/sys/net/ipv6/conf/eth0/use_tempaddr; ip token set ::11 dev eth0").unwrap();
+    shell(
+        &host,
+        "echo 2 >/proc/sys/net/ipv6/conf/eth0/use_tempaddr; ip token set ::11 dev eth0",
+    )
+    .unwrap();
     // The router advertises only once, so nothing restores what the dataplane deletes.
     advertise(&world.client);
     let intact = "ip -6 route | grep -q '^default via fe80::1 dev eth0 proto ra'
@@ -263,7 +341,11 @@ async fn host_keeps_advertised_addresses_and_route_through_start_repair_and_leav
     tcp_server_at(&world.client, FAR, TARGET, "far");
     let source =
         host.run(|| UdpSocket::bind((ANY, 0)).and_then(|it| it.connect((FAR, 1)).and(it.local_addr())));
-    assert_ne!(source.unwrap().unwrap().ip(), stable, "the host itself should prefer its temporary address");
+    assert_ne!(
+        source.unwrap().unwrap().ip(),
+        stable,
+        "the host itself should prefer its temporary address"
+    );
     for (damage, needs_resync) in [
         ("true", false),
         ("echo 0 >/proc/sys/net/ipv6/conf/mesh-host/forwarding", false),
@@ -273,7 +355,10 @@ async fn host_keeps_advertised_addresses_and_route_through_start_repair_and_leav
         if needs_resync {
             world.nodes[0].dataplane().resync().await.unwrap();
         }
-        until(damage, || tcp(&task, (FAR, TARGET)).is_ok_and(|it| it.seen.ip() == stable)).await;
+        until(damage, || {
+            tcp(&task, (FAR, TARGET)).is_ok_and(|it| it.seen.ip() == stable)
+        })
+        .await;
         exchange(&world.client, (stable, PUBLISHED), 1000);
         shell(&host, intact).unwrap();
     }

@@ -33,13 +33,27 @@ async fn pass_an_hour(node: &Node) {
     let mut flows = flows(node);
     let all: Vec<(FlowKey, Flow)> = flows.iter().map(Result::unwrap).collect();
     for (key, flow) in all {
-        flows.insert(key, Flow { seen: flow.seen.saturating_sub(3600 * SECOND), ..flow }, 0).unwrap();
+        flows
+            .insert(
+                key,
+                Flow {
+                    seen: flow.seen.saturating_sub(3600 * SECOND),
+                    ..flow
+                },
+                0,
+            )
+            .unwrap();
     }
     // To detect a garbage collection pass, insert an expired conntrack entry and wait for `flows_expired` to increase.
     // Read that counter before inserting the entry, because the collector may run at any time.
     let before = node.dataplane().counters().await.unwrap().flows_expired;
-    let over = Flow { state: State::Closing as u8, ..Flow::default() };
-    flows.insert(FlowKey::new(1, Tuple::default(), TCP), over, 0).unwrap();
+    let over = Flow {
+        state: State::Closing as u8,
+        ..Flow::default()
+    };
+    flows
+        .insert(FlowKey::new(1, Tuple::default(), TCP), over, 0)
+        .unwrap();
     node.wait_expired(before + 1).await;
 }
 
@@ -127,8 +141,12 @@ async fn idle_connections_survive_forged_resets() {
         let socket = RawSocket::new().unwrap();
         for ((from, to), number) in &known {
             assert_eq!(*from.ip(), CLIENT);
-            socket.send_segment(*from, *to, [number.wrapping_add(1000), 0], RST).unwrap();
-            socket.send_segment(*from, *to, [number.wrapping_add(2000), 0], SYN).unwrap();
+            socket
+                .send_segment(*from, *to, [number.wrapping_add(1000), 0], RST)
+                .unwrap();
+            socket
+                .send_segment(*from, *to, [number.wrapping_add(2000), 0], SYN)
+                .unwrap();
         }
     };
     world.client.run(forge).unwrap();
@@ -151,25 +169,61 @@ async fn full_table_loses_only_fake_connections() {
     wait_for_uptime(CLOSED_LIMIT).await;
     let _real = tcp(&world.client, (node.address, PUBLISHED)).unwrap();
     let mut flows = flows(node);
-    let (real, flow) = flows.iter().map(Result::unwrap).find(|(key, _)| key.vni == INGRESS_VNI).unwrap();
+    let (real, flow) = flows
+        .iter()
+        .map(Result::unwrap)
+        .find(|(key, _)| key.vni == INGRESS_VNI)
+        .unwrap();
     let before = node.dataplane().counters().await.unwrap().flows_expired;
     let seen = flow.seen - 90 * SECOND;
     // The task listens on `TARGET`. It could forward a connection to another port without having a socket.
     let [fake, relayed] = [TARGET, TARGET + 1].map(|port| {
         let port = Be16::new(port);
-        let key = FlowKey { tuple: Tuple { sport: port, ..real.tuple }, ..real };
-        let rewrite = Tuple { sport: port, dport: port, ..flow.rewrite };
-        flows.insert(key, Flow { rewrite, seen, ..flow }, 0).unwrap();
+        let key = FlowKey {
+            tuple: Tuple {
+                sport: port,
+                ..real.tuple
+            },
+            ..real
+        };
+        let rewrite = Tuple {
+            sport: port,
+            dport: port,
+            ..flow.rewrite
+        };
+        flows
+            .insert(
+                key,
+                Flow {
+                    rewrite,
+                    seen,
+                    ..flow
+                },
+                0,
+            )
+            .unwrap();
         key
     });
     for port in 0..FORWARDED {
-        let key =
-            FlowKey { tuple: Tuple { src: Be32::new(9), sport: Be16::new(port), ..real.tuple }, ..real };
-        let forwarded = Flow { state: flow.state, ..Flow::remote(&key, flow.backend, flow.service, seen) };
+        let key = FlowKey {
+            tuple: Tuple {
+                src: Be32::new(9),
+                sport: Be16::new(port),
+                ..real.tuple
+            },
+            ..real
+        };
+        let forwarded = Flow {
+            state: flow.state,
+            ..Flow::remote(&key, flow.backend, flow.service, seen)
+        };
         flows.insert(key, forwarded, 0).unwrap();
     }
     node.wait_expired(before + u64::from(FORWARDED) + 1).await;
-    assert_eq!([real, fake, relayed].map(|key| flows.get(&key, 0).is_ok()), [true, false, true]);
+    assert_eq!(
+        [real, fake, relayed].map(|key| flows.get(&key, 0).is_ok()),
+        [true, false, true]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,14 +233,30 @@ async fn closed_connections_expire_after_time_wait() {
     let world = World::with_service(1, 1).await;
     let node = &world.nodes[0];
     let now = wait_for_uptime(CLOSED_LIMIT).await;
-    let cases = [(Kind::Vip, [30, 70], true), (Kind::Egress, [70, 70], true), (Kind::Vip, [70, 70], false)];
+    let cases = [
+        (Kind::Vip, [30, 70], true),
+        (Kind::Egress, [70, 70], true),
+        (Kind::Vip, [70, 70], false),
+    ];
     let mut maps = mesh_abi::map::FLOW_MAPS.map(|name| Flows::try_from(node.map(name)).unwrap());
     for (vni, (kind, idle, _)) in (1..).zip(cases) {
         for port in 1..=COUNT {
-            let sent = Tuple { sport: Be16::new(port), ..Tuple::default() };
+            let sent = Tuple {
+                sport: Be16::new(port),
+                ..Tuple::default()
+            };
             for (tuple, idle) in [sent, sent.reversed()].into_iter().zip(idle) {
-                let closed = Flow { state: State::Closing as u8, kind: kind as u8, ..Flow::default() };
-                let flow = Flow { rewrite: tuple, partner_vni: vni, seen: now - idle * SECOND, ..closed };
+                let closed = Flow {
+                    state: State::Closing as u8,
+                    kind: kind as u8,
+                    ..Flow::default()
+                };
+                let flow = Flow {
+                    rewrite: tuple,
+                    partner_vni: vni,
+                    seen: now - idle * SECOND,
+                    ..closed
+                };
                 for map in &mut maps {
                     map.insert(FlowKey::new(vni, tuple, TCP), flow, 0).unwrap();
                 }
@@ -195,7 +265,13 @@ async fn closed_connections_expire_after_time_wait() {
     }
     node.wait_expired(6 * u64::from(COUNT)).await;
     for (vni, (kind, idle, stays)) in (1..).zip(cases) {
-        let left = maps.each_ref().map(|map| map.keys().flatten().filter(|key| key.vni == vni).count());
-        assert_eq!(left, [if stays { 2 * usize::from(COUNT) } else { 0 }; 3], "{kind:?} {idle:?}");
+        let left = maps
+            .each_ref()
+            .map(|map| map.keys().flatten().filter(|key| key.vni == vni).count());
+        assert_eq!(
+            left,
+            [if stays { 2 * usize::from(COUNT) } else { 0 }; 3],
+            "{kind:?} {idle:?}"
+        );
     }
 }

@@ -12,7 +12,11 @@ fn net(text: &str) -> IpNet {
 }
 
 fn end<'a>(name: &'a str, netns: Option<&'a Netns>) -> VethEnd<'a> {
-    VethEnd { name, mac: None, netns }
+    VethEnd {
+        name,
+        mac: None,
+        netns,
+    }
 }
 
 #[tokio::test]
@@ -20,27 +24,54 @@ async fn veth_pair_connects_two_namespaces() {
     let (left, right) = (Netns::anonymous().unwrap(), Netns::anonymous().unwrap());
     let (left_link, right_link) = (Netlink::open(&left).unwrap(), Netlink::open(&right).unwrap());
     let mac = Mac::of_ipv4(Ipv4Addr::new(10, 9, 0, 2));
-    let there = VethEnd { name: "eth0", mac: Some(mac), netns: Some(&right) };
-    left_link.add_veth(&Veth { here: end("host0", None), there, mtu: 1400 }).await.unwrap();
-    for (link, name, address) in [(&left_link, "host0", "10.9.0.1/24"), (&right_link, "eth0", "10.9.0.2/24")]
-    {
+    let there = VethEnd {
+        name: "eth0",
+        mac: Some(mac),
+        netns: Some(&right),
+    };
+    left_link
+        .add_veth(&Veth {
+            here: end("host0", None),
+            there,
+            mtu: 1400,
+        })
+        .await
+        .unwrap();
+    for (link, name, address) in [
+        (&left_link, "host0", "10.9.0.1/24"),
+        (&right_link, "eth0", "10.9.0.2/24"),
+    ] {
         link.add_address(name, net(address)).await.unwrap();
         link.add_address(name, net(address)).await.unwrap();
         link.set_up(name, true).await.unwrap();
     }
 
     let inside = right_link.link("eth0").await.unwrap();
-    assert_eq!((inside.mac, inside.mtu, inside.up, inside.kind), (Some(mac), 1400, true, LinkKind::Veth));
+    assert_eq!(
+        (inside.mac, inside.mtu, inside.up, inside.kind),
+        (Some(mac), 1400, true, LinkKind::Veth)
+    );
     assert!(inside.peer_netns.is_some());
     assert_eq!(inside.peer, Some(left_link.link("host0").await.unwrap().index));
     assert!(left_link.find_link("eth0").await.unwrap().is_none());
-    assert!(right_link.addresses("eth0").await.unwrap().contains(&net("10.9.0.2/24")));
+    assert!(
+        right_link
+            .addresses("eth0")
+            .await
+            .unwrap()
+            .contains(&net("10.9.0.2/24"))
+    );
 
     let echoed = right
         .run(|| {
             let server = UdpSocket::bind("10.9.0.2:7").unwrap();
-            left.run(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"hello", "10.9.0.2:7").unwrap())
-                .unwrap();
+            left.run(|| {
+                UdpSocket::bind("0.0.0.0:0")
+                    .unwrap()
+                    .send_to(b"hello", "10.9.0.2:7")
+                    .unwrap()
+            })
+            .unwrap();
             let mut buffer = [0; 16];
             let (length, from) = server.recv_from(&mut buffer).unwrap();
             (buffer[..length].to_vec(), from.ip())
@@ -58,14 +89,24 @@ async fn bridges_routes_vxlan_devices_and_sysctls_can_be_configured_and_queried(
     let netns = Netns::anonymous().unwrap();
     let netlink = Netlink::open(&netns).unwrap();
     netlink.add_bridge("br0").await.unwrap();
-    netlink.add_veth(&Veth { here: end("a", None), there: end("b", None), mtu: 1500 }).await.unwrap();
+    netlink
+        .add_veth(&Veth {
+            here: end("a", None),
+            there: end("b", None),
+            mtu: 1500,
+        })
+        .await
+        .unwrap();
     netlink.set_controller("a", Some("br0")).await.unwrap();
     let bridge = netlink.link("br0").await.unwrap();
     assert_eq!(
         (netlink.link("a").await.unwrap().controller, bridge.kind),
         (Some(bridge.index), LinkKind::Bridge)
     );
-    assert_eq!(netlink.add_bridge("br0").await.unwrap_err().errno(), Some(nix::errno::Errno::EEXIST));
+    assert_eq!(
+        netlink.add_bridge("br0").await.unwrap_err().errno(),
+        Some(nix::errno::Errno::EEXIST)
+    );
 
     netlink.add_address("b", net("192.0.2.1/24")).await.unwrap();
     for link in ["a", "b", "br0"] {
@@ -73,15 +114,34 @@ async fn bridges_routes_vxlan_devices_and_sysctls_can_be_configured_and_queried(
     }
     let route = Route::default_via(IpAddr::from([192, 0, 2, 254]), "b");
     netlink.set_route(&route).await.unwrap();
-    netlink.set_route(&Route::on_link(net("169.254.53.53/32"), "b")).await.unwrap();
+    netlink
+        .set_route(&Route::on_link(net("169.254.53.53/32"), "b"))
+        .await
+        .unwrap();
     let routes = netlink.routes().await.unwrap();
     assert!(routes.contains(&route) && routes.len() == 3, "{routes:?}");
     assert!(netlink.delete_route(&route).await.unwrap());
     assert!(!netlink.delete_route(&route).await.unwrap());
 
-    netlink.add_vxlan(&Vxlan { name: "vx", port: 4790, mtu: 8950 }).await.unwrap();
+    netlink
+        .add_vxlan(&Vxlan {
+            name: "vx",
+            port: 4790,
+            mtu: 8950,
+        })
+        .await
+        .unwrap();
     let vxlan = netlink.link("vx").await.unwrap();
-    assert_eq!((vxlan.kind, vxlan.mtu), (LinkKind::Vxlan { port: 4790, external: true }, 8950));
+    assert_eq!(
+        (vxlan.kind, vxlan.mtu),
+        (
+            LinkKind::Vxlan {
+                port: 4790,
+                external: true
+            },
+            8950
+        )
+    );
 
     sysctl::write(&netns, "net/ipv4/conf/b/rp_filter", "0").unwrap();
     assert_eq!(sysctl::read(&netns, "net/ipv4/conf/b/rp_filter").unwrap(), "0");
@@ -110,15 +170,47 @@ async fn veth_delivers_first_packet_after_it_is_brought_up() {
     for round in 0..100 {
         // Disable ARP, so that the datagram is the first packet on the link and no ARP retry hides a loss. Without ARP,
         // both ends need the same MAC address.
-        let (name, mac) = (&format!("v{round}"), Some(Mac::of_ipv4(Ipv4Addr::new(10, 9, round, 1))));
-        let (here, there) = (VethEnd { name, mac, netns: None }, VethEnd { name, mac, netns: Some(&task) });
-        outside.add_veth(&Veth { here, there, mtu: 1500 }).await.unwrap();
-        outside.add_address(name, net(&format!("10.9.{round}.1/24"))).await.unwrap();
-        inside.add_address(name, net(&format!("10.9.{round}.2/24"))).await.unwrap();
+        let (name, mac) = (
+            &format!("v{round}"),
+            Some(Mac::of_ipv4(Ipv4Addr::new(10, 9, round, 1))),
+        );
+        let (here, there) = (
+            VethEnd {
+                name,
+                mac,
+                netns: None,
+            },
+            VethEnd {
+                name,
+                mac,
+                netns: Some(&task),
+            },
+        );
+        outside
+            .add_veth(&Veth {
+                here,
+                there,
+                mtu: 1500,
+            })
+            .await
+            .unwrap();
+        outside
+            .add_address(name, net(&format!("10.9.{round}.1/24")))
+            .await
+            .unwrap();
+        inside
+            .add_address(name, net(&format!("10.9.{round}.2/24")))
+            .await
+            .unwrap();
         inside.disable_arp(name).await.unwrap();
         inside.set_up(name, true).await.unwrap();
         outside.set_up(name, true).await.unwrap();
-        client.send_to(b"first", (Ipv4Addr::new(10, 9, round, 1), 7)).unwrap();
-        assert!(server.recv(&mut [0; 8]).is_ok(), "the first packet on {name} was lost");
+        client
+            .send_to(b"first", (Ipv4Addr::new(10, 9, round, 1), 7))
+            .unwrap();
+        assert!(
+            server.recv(&mut [0; 8]).is_ok(),
+            "the first packet on {name} was lost"
+        );
     }
 }

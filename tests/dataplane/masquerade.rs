@@ -46,8 +46,19 @@ impl Site {
         let outside = Netns::anonymous().unwrap();
         let netlink = Netlink::open(&node).unwrap();
         for name in ["wan0", "wan1"] {
-            let end = |netns| VethEnd { name, mac: None, netns };
-            netlink.add_veth(&Veth { here: end(None), there: end(Some(&outside)), mtu: 1500 }).await.unwrap();
+            let end = |netns| VethEnd {
+                name,
+                mac: None,
+                netns,
+            };
+            netlink
+                .add_veth(&Veth {
+                    here: end(None),
+                    there: end(Some(&outside)),
+                    mtu: 1500,
+                })
+                .await
+                .unwrap();
         }
         let site = Self { tasks, node, outside };
         let script = "for link in lo wan0 wan1; do ip link set $link up; done
@@ -78,7 +89,13 @@ impl Site {
         sysctl::write(&node, "net/ipv4/ip_forward", "1").unwrap();
         let tasks = TASKS.map(|_| Netns::anonymous().unwrap());
         for (index, task) in tasks.iter().enumerate() {
-            plug(&Netlink::open(&node).unwrap(), task, &format!("task{index}"), TASKS[index]).await;
+            plug(
+                &Netlink::open(&node).unwrap(),
+                task,
+                &format!("task{index}"),
+                TASKS[index],
+            )
+            .await;
             shell(task, "ip route add default via 10.0.1.1").unwrap();
         }
         Self::new(node, tasks).await
@@ -101,8 +118,11 @@ impl Site {
             hold_until: None,
             policy: None,
         }));
-        let site =
-            Self::new(world.nodes[0].netns.clone(), [1, 2].map(|id| world.task(id).netns.clone())).await;
+        let site = Self::new(
+            world.nodes[0].netns.clone(),
+            [1, 2].map(|id| world.task(id).netns.clone()),
+        )
+        .await;
         let mut state = world.state(0);
         state.node.uplinks.extend(["wan0".to_owned(), "wan1".to_owned()]);
         world.nodes[0].dataplane().apply(state).await.unwrap();
@@ -116,14 +136,25 @@ impl Site {
 
 /// Runs `scenario` with nftables masquerade and with the dataplane, and asserts that both runs return `expected`.
 async fn compare<T: PartialEq + Debug>(scenario: impl Fn(&Site) -> T, expected: T) {
-    assert_eq!(scenario(&Site::with_nftables().await), expected, "nftables masquerade");
+    assert_eq!(
+        scenario(&Site::with_nftables().await),
+        expected,
+        "nftables masquerade"
+    );
     let mut world = World::new(1).await;
-    assert_eq!(scenario(&Site::with_dataplane(&mut world).await), expected, "egress NAT");
+    assert_eq!(
+        scenario(&Site::with_dataplane(&mut world).await),
+        expected,
+        "egress NAT"
+    );
 }
 
 /// Returns a UDP socket in `netns` that is bound to `port` and connected to `to`.
 fn udp_from(netns: &Netns, port: u16, to: (Ipv4Addr, u16)) -> UdpSocket {
-    let socket = netns.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap().unwrap();
+    let socket = netns
+        .run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))
+        .unwrap()
+        .unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.connect(to).unwrap();
     socket
@@ -158,7 +189,10 @@ fn ping(netns: &Netns, payload: usize) -> io::Result<bool> {
 
 /// Formats a result so that the results of different operations can be compared in one list.
 fn outcome<T: Debug>(result: io::Result<T>) -> String {
-    result.map_or_else(|error| format!("{:?}", error.kind()), |value| format!("{value:?}"))
+    result.map_or_else(
+        |error| format!("{:?}", error.kind()),
+        |value| format!("{value:?}"),
+    )
 }
 
 /// Repeats `attempt` until its outcome is `expected` or [`CHANGE_TIMEOUT`] has passed. Returns the last outcome.
@@ -196,7 +230,11 @@ async fn egress_nat_handles_protocols_fragments_and_errors_like_nftables() {
         ]
     };
     let (node, refused) = ("198.51.100.10", "ConnectionRefused");
-    compare(scenario, [node, "true", refused, node, node, refused, "true", "true"].map(String::from)).await;
+    compare(
+        scenario,
+        [node, "true", refused, node, node, refused, "true", "true"].map(String::from),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,8 +262,9 @@ async fn egress_nat_preserves_published_source_port_like_nftables() {
 async fn egress_nat_allows_many_connections_to_one_destination() {
     const CONNECTIONS: u16 = 20_000;
     let scenario = |site: &Site| {
-        let (address, socket) =
-            (SocketAddr::from((SERVER, 80)), || Socket::new(Domain::IPV4, Type::STREAM, None));
+        let (address, socket) = (SocketAddr::from((SERVER, 80)), || {
+            Socket::new(Domain::IPV4, Type::STREAM, None)
+        });
         sysctl::write(&site.outside, "net/core/somaxconn", "65535").unwrap();
         let listener = site.outside.run(socket).unwrap().unwrap();
         listener.bind(&address.into()).unwrap();
@@ -234,10 +273,14 @@ async fn egress_nat_allows_many_connections_to_one_destination() {
         // client has closed its socket, and the test needs no file descriptor per connection.
         let connect = |number: &u16| {
             let client = socket().unwrap();
-            client.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 32_768 + number)).into()).unwrap();
+            client
+                .bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 32_768 + number)).into())
+                .unwrap();
             client.connect_timeout(&address.into(), TIMEOUT).is_ok()
         };
-        site.tasks[0].run(|| (0..CONNECTIONS).take_while(connect).count()).unwrap()
+        site.tasks[0]
+            .run(|| (0..CONNECTIONS).take_while(connect).count())
+            .unwrap()
     };
     compare(scenario, CONNECTIONS.into()).await;
 }
@@ -265,12 +308,21 @@ async fn egress_nat_follows_address_changes_like_nftables() {
             ip address add 198.51.101.2/24 dev wan0
             ip route replace default via 198.51.101.1",
         );
-        seen.push(eventually("198.51.101.2", || tcp(task, ECHO).map(|connection| connection.seen.ip())));
+        seen.push(eventually("198.51.101.2", || {
+            tcp(task, ECHO).map(|connection| connection.seen.ip())
+        }));
         seen.push(outcome(tcp_exchange(&connection)));
         seen
     };
-    let expected =
-        ["198.51.100.10", "true", "198.51.100.20", "true", "ConnectionReset", "198.51.101.2", "()"];
+    let expected = [
+        "198.51.100.10",
+        "true",
+        "198.51.100.20",
+        "true",
+        "ConnectionReset",
+        "198.51.101.2",
+        "()",
+    ];
     compare(scenario, expected.map(String::from).to_vec()).await;
 }
 
@@ -292,6 +344,12 @@ async fn egress_nat_follows_route_changes_like_nftables() {
         seen.push(eventually("ConnectionReset", || tcp_exchange(&connection)));
         seen
     };
-    let expected = ["NetworkUnreachable", "198.51.100.10", "()", "198.51.100.140", "ConnectionReset"];
+    let expected = [
+        "NetworkUnreachable",
+        "198.51.100.10",
+        "()",
+        "198.51.100.140",
+        "ConnectionReset",
+    ];
     compare(scenario, expected.map(String::from).to_vec()).await;
 }

@@ -22,17 +22,27 @@ fn resolve(world: &World) -> std::io::Result<Ipv4Addr> {
     socket.send(QUESTION)?;
     let mut answer = [0; 512];
     let length = socket.recv(&mut answer)?;
-    assert_eq!((length, &answer[..8]), (QUESTION.len() + 16, &b"\x12\x34\x85\x80\0\x01\0\x01"[..]));
+    assert_eq!(
+        (length, &answer[..8]),
+        (QUESTION.len() + 16, &b"\x12\x34\x85\x80\0\x01\0\x01"[..])
+    );
     let address: [u8; 4] = answer[length - 4..length].try_into().unwrap();
     Ok(address.into())
 }
 
 /// Makes `web` resolve to `address` in task 1's network.
 async fn set_web_record(dataplane: &Dataplane, address: Ipv4Addr) {
-    let networks = DnsNetworks { count: 1, vnis: [VNI, 0, 0, 0, 0, 0, 0] };
+    let networks = DnsNetworks {
+        count: 1,
+        vnis: [VNI, 0, 0, 0, 0, 0, 0],
+        stack: 0,
+    };
     let (name, found) = (DnsName::new(VNI, b"\x03web"), DnsAddresses::new([address.into()]));
     let networks = HashMap::from([(dns_client(1).into(), networks)]);
-    dataplane.change_names(networks, vec![(name.unwrap(), found)], false).await.unwrap();
+    dataplane
+        .change_names(networks, vec![(name.unwrap(), found)], false)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +63,11 @@ async fn dns_queries_are_answered_in_ebpf_without_dns_server_or_daemon() {
     assert_eq!(world.nodes[0].packets("dns-own-name").await, 2);
 
     drop(world.nodes[0].dataplane.take());
-    assert_eq!(resolve(&world).unwrap(), second, "records should resolve while meshd is down");
+    assert_eq!(
+        resolve(&world).unwrap(),
+        second,
+        "records should resolve while meshd is down"
+    );
     world.nodes[0].open().await;
     world.apply().await;
     world.nodes[0].dataplane().resync().await.unwrap();
@@ -80,7 +94,10 @@ async fn ebpf_does_not_answer_dns_while_query_monitoring_is_on() {
     assert!(!is_answered());
     dataplane.watch_names(false).await.unwrap();
     set_web_record(dataplane, address).await;
-    assert!(!is_answered(), "queries should go to the DNS server while a watcher remains");
+    assert!(
+        !is_answered(),
+        "queries should go to the DNS server while a watcher remains"
+    );
     dataplane.watch_names(false).await.unwrap();
     assert!(is_answered());
 }

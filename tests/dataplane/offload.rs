@@ -20,13 +20,27 @@ async fn task_cannot_overwrite_port_with_offloaded_checksum() {
     #[expect(unsafe_code, reason = "no crate wraps this option")]
     // SAFETY: the pointer and the length describe `on`.
     let result = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, PACKET_VNET_HDR, (&raw const on).cast(), 4)
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_PACKET,
+            PACKET_VNET_HDR,
+            (&raw const on).cast(),
+            4,
+        )
     };
     assert_eq!(result, 0);
-    let server = world.client.run(|| UdpSocket::bind((CLIENT, 9))).unwrap().unwrap();
+    let server = world
+        .client
+        .run(|| UdpSocket::bind((CLIENT, 9)))
+        .unwrap()
+        .unwrap();
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let mut ip =
-        [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &task.address.octets(), &CLIENT.octets()].concat();
+    let mut ip = [
+        &[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..],
+        &task.address.octets(),
+        &CLIENT.octets(),
+    ]
+    .concat();
     let sum = checksum(&ip).to_be_bytes();
     ip[10..12].copy_from_slice(&sum);
     // The first frame asks for a checksum in place of the source port. The second frame asks for no offload.
@@ -34,13 +48,29 @@ async fn task_cannot_overwrite_port_with_offloaded_checksum() {
         let offload = [&[flags, 0][..], &[0, 0, 34, 0].map(u16::to_ne_bytes).concat()].concat();
         let udp = [40_000, 9, 9, 0].map(u16::to_be_bytes).concat();
         socket
-            .send(&[&offload[..], &[2; 6], &task_mac(task.id), &[8, 0], &ip, &udp, &[flags]].concat())
+            .send(
+                &[
+                    &offload[..],
+                    &[2; 6],
+                    &task_mac(task.id),
+                    &[8, 0],
+                    &ip,
+                    &udp,
+                    &[flags],
+                ]
+                .concat(),
+            )
             .unwrap();
     }
     let mut flags = [9];
     let (_, from) = server.recv_from(&mut flags).unwrap();
     assert_eq!(flags, [0], "the forged packet arrived from {from}");
-    assert_eq!(world.nodes[0].drops(DropReason::name(DropReason::ForgedOffload)).await, 1);
+    assert_eq!(
+        world.nodes[0]
+            .drops(DropReason::name(DropReason::ForgedOffload))
+            .await,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,8 +105,17 @@ async fn stream_needs_vxlan_device_only_if_task_forwards_it() {
     }
     for (port, expected) in [(TARGET, [false, false]), (81, [true, false])] {
         let before = received();
-        assert!(tcp(&world.task(2).netns, (VIP, port)).unwrap().echo(SIZE).unwrap());
+        assert!(
+            tcp(&world.task(2).netns, (VIP, port))
+                .unwrap()
+                .echo(SIZE)
+                .unwrap()
+        );
         let bytes = [0, 1].map(|node| received()[node] - before[node]);
-        assert_eq!(bytes.map(|bytes| bytes > SIZE / 2), expected, "port {port}: {bytes:?}");
+        assert_eq!(
+            bytes.map(|bytes| bytes > SIZE / 2),
+            expected,
+            "port {port}: {bytes:?}"
+        );
     }
 }

@@ -17,17 +17,31 @@ const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
 async fn leaving_cluster_removes_interfaces_mounts_and_port_reservations() {
     let mut world = World::with_service(2, 2).await;
     let node = &world.nodes[0];
-    let devices =
-        ["eth0", "lo", "mesh-dns", "mesh-host", "mesh-host-peer", "mesh-vx", "mv1"].map(str::to_owned);
+    let devices = [
+        "eth0",
+        "lo",
+        "mesh-dns",
+        "mesh-host",
+        "mesh-host-peer",
+        "mesh-vx",
+        "mv1",
+    ]
+    .map(str::to_owned);
     assert_eq!(node.devices().await, BTreeSet::from(devices));
-    assert_eq!(sysctl::read(&node.netns, RESERVED).unwrap(), PUBLISHED.to_string());
+    assert_eq!(
+        sysctl::read(&node.netns, RESERVED).unwrap(),
+        PUBLISHED.to_string()
+    );
     let dns = node.dataplane().dns_netns();
     assert!(dns.exists());
 
     let dataplane = world.nodes[0].dataplane.take().unwrap();
     dataplane.leave().await.unwrap();
     let node = &world.nodes[0];
-    assert_eq!(node.devices().await, BTreeSet::from(["eth0", "lo"].map(str::to_owned)));
+    assert_eq!(
+        node.devices().await,
+        BTreeSet::from(["eth0", "lo"].map(str::to_owned))
+    );
     assert_eq!(sysctl::read(&node.netns, RESERVED).unwrap(), "");
     assert!(!dns.exists());
     assert_eq!(world.mounts(&node.run_dir), 0);
@@ -89,13 +103,27 @@ async fn leftover_task_veth_is_removed_but_unrelated_veth_is_kept() {
     let mut world = World::new(1).await;
     let netlink = Netlink::open(&world.nodes[0].netns).unwrap();
     for (here, there) in [("mv99", "orphan"), ("mvx", "foreign")] {
-        let end = |name| VethEnd { name, mac: None, netns: None };
-        netlink.add_veth(&Veth { here: end(here), there: end(there), mtu: 1500 }).await.unwrap();
+        let end = |name| VethEnd {
+            name,
+            mac: None,
+            netns: None,
+        };
+        netlink
+            .add_veth(&Veth {
+                here: end(here),
+                there: end(there),
+                mtu: 1500,
+            })
+            .await
+            .unwrap();
     }
     world.add_task(1, 0, VNI, Ipv4Addr::new(10, 0, 1, 3));
     world.apply().await;
     let devices = world.nodes[0].devices().await;
-    assert!(!devices.contains("mv99") && devices.contains("mvx"), "{devices:?}");
+    assert!(
+        !devices.contains("mv99") && devices.contains("mvx"),
+        "{devices:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +132,10 @@ async fn published_port_is_served_on_new_uplink_address() {
     tcp_server(&world.task(1).netns, TARGET, "1");
     let netlink = Netlink::open(&world.nodes[1].netns).unwrap();
     let address = Ipv4Addr::new(192, 0, 2, 99);
-    netlink.add_address("eth0", "192.0.2.99/24".parse().unwrap()).await.unwrap();
+    netlink
+        .add_address("eth0", "192.0.2.99/24".parse().unwrap())
+        .await
+        .unwrap();
     // Retry until the published port accepts a connection on the node's new IP address. Connections are refused until
     // the dataplane has noticed that address.
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
@@ -119,15 +150,28 @@ async fn deleted_uplink_does_not_affect_other_uplinks() {
     let netlink = Netlink::open(&world.nodes[0].netns).unwrap();
     let (second_client, second_address) = (Netns::anonymous().unwrap(), Ipv4Addr::new(198, 51, 100, 1));
     let add = async || {
-        let end = |netns| VethEnd { name: "eth1", mac: None, netns };
+        let end = |netns| VethEnd {
+            name: "eth1",
+            mac: None,
+            netns,
+        };
         netlink
-            .add_veth(&Veth { here: end(None), there: end(Some(&second_client)), mtu: 1500 })
+            .add_veth(&Veth {
+                here: end(None),
+                there: end(Some(&second_client)),
+                mtu: 1500,
+            })
             .await
             .unwrap();
-        for (netns, address) in
-            [(&world.nodes[0].netns, second_address), (&second_client, Ipv4Addr::new(198, 51, 100, 2))]
-        {
-            shell(netns, &format!("ip address add {address}/24 dev eth1; ip link set eth1 up")).unwrap();
+        for (netns, address) in [
+            (&world.nodes[0].netns, second_address),
+            (&second_client, Ipv4Addr::new(198, 51, 100, 2)),
+        ] {
+            shell(
+                netns,
+                &format!("ip address add {address}/24 dev eth1; ip link set eth1 up"),
+            )
+            .unwrap();
         }
     };
     add().await;
@@ -144,7 +188,9 @@ async fn deleted_uplink_does_not_affect_other_uplinks() {
     }
     let report = dataplane.apply(state.clone()).await.unwrap();
     assert!(!report.maps.is_empty(), "{report:?}");
-    let std::net::IpAddr::V4(address) = state.node.data_path_addr else { panic!("{state:?}") };
+    let std::net::IpAddr::V4(address) = state.node.data_path_addr else {
+        panic!("{state:?}")
+    };
     for _ in 0..20 {
         assert_eq!(tcp(&world.client, (address, PUBLISHED)).unwrap().name, "2");
     }
@@ -164,16 +210,27 @@ async fn failure_to_attach_one_task_does_not_block_other_tasks() {
     if let mesh_dataplane::desired::Location::Local(local) = &mut gone.location {
         local.netns = "/run/mesh-no-such-namespace".into();
     }
-    bad.endpoints
-        .insert(3, mesh_dataplane::desired::Endpoint { address: "10.0.1.10".parse().unwrap(), ..gone });
+    bad.endpoints.insert(
+        3,
+        mesh_dataplane::desired::Endpoint {
+            address: "10.0.1.10".parse().unwrap(),
+            ..gone
+        },
+    );
     if let mesh_dataplane::desired::Location::Local(local) = &mut bad.endpoints.get_mut(&3).unwrap().location
     {
         local.dns_client = None;
     }
     let dataplane = world.nodes[0].dataplane();
     let errors = dataplane.apply(bad).await.unwrap_err().errors;
-    assert!(matches!(errors[..], [DataplaneError::Endpoint { id: 3, .. }]), "{errors:?}");
-    assert!(errors[0].to_string().contains("cannot open network namespace"), "{errors:?}");
+    assert!(
+        matches!(errors[..], [DataplaneError::Endpoint { id: 3, .. }]),
+        "{errors:?}"
+    );
+    assert!(
+        errors[0].to_string().contains("cannot open network namespace"),
+        "{errors:?}"
+    );
     let devices = world.nodes[0].devices().await;
     assert!(devices.contains("mv2") && !devices.contains("mv3"), "{devices:?}");
     dataplane.apply(good).await.unwrap();
@@ -187,7 +244,12 @@ async fn invalid_uplink_settings_are_rejected_before_any_device_is_created() {
     let refuse = async |edit: fn(&mut mesh_dataplane::desired::DesiredState)| {
         let mut state = world.state(0);
         edit(&mut state);
-        world.nodes[0].dataplane().apply(state).await.unwrap_err().to_string()
+        world.nodes[0]
+            .dataplane()
+            .apply(state)
+            .await
+            .unwrap_err()
+            .to_string()
     };
     assert_eq!(
         refuse(|state| state.node.uplinks = vec!["eth7".to_owned()]).await,
@@ -198,11 +260,17 @@ async fn invalid_uplink_settings_are_rejected_before_any_device_is_created() {
         "data path address 192.0.2.77 is not assigned to any uplink (eth0); check --data-path-addr and \
          --uplink"
     );
-    assert_eq!(world.nodes[0].devices().await, BTreeSet::from(["eth0", "lo"].map(str::to_owned)));
+    assert_eq!(
+        world.nodes[0].devices().await,
+        BTreeSet::from(["eth0", "lo"].map(str::to_owned))
+    );
     let mut state = world.state(0);
     state.endpoints.get_mut(&1).unwrap().vni = 5;
     let left_out = world.nodes[0].dataplane().apply(state).await.unwrap().left_out;
-    assert_eq!(left_out[0].to_string(), "endpoints.1.vni: network 5 does not exist");
+    assert_eq!(
+        left_out[0].to_string(),
+        "endpoints.1.vni: network 5 does not exist"
+    );
 }
 
 #[tokio::test]
@@ -212,5 +280,8 @@ async fn opening_dataplane_fails_if_network_namespace_is_missing() {
         run_dir: std::env::temp_dir().join(format!("mesh-none-{}", std::process::id())),
         ..mesh_dataplane::Config::default()
     };
-    assert!(matches!(Dataplane::open(config).await, Err(DataplaneError::Netns(_))));
+    assert!(matches!(
+        Dataplane::open(config).await,
+        Err(DataplaneError::Netns(_))
+    ));
 }

@@ -9,7 +9,13 @@ use crate::traffic::{frames, tcp, tcp_server, udp, udp_echo, udp_server};
 use crate::world::{PUBLISHED, TARGET, VIP, VNI, World, shell};
 
 async fn check(world: &World, node: usize) -> PathStatus {
-    world.nodes[node].dataplane().check_paths().await.unwrap().remove(&world.nodes[1 - node].address).unwrap()
+    world.nodes[node]
+        .dataplane()
+        .check_paths()
+        .await
+        .unwrap()
+        .remove(&world.nodes[1 - node].address)
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,11 +24,19 @@ async fn large_transfers_survive_path_mtu_black_hole() {
         let mut world = World::with_service(2, 1).await;
         world.networks.get_mut(&VNI).unwrap().mtu = uplink - 50;
         for node in &world.nodes {
-            shell(&node.netns, &format!("ip link set eth0 mtu {uplink}; ethtool -K eth0 tx off")).unwrap();
+            shell(
+                &node.netns,
+                &format!("ip link set eth0 mtu {uplink}; ethtool -K eth0 tx off"),
+            )
+            .unwrap();
             node.dataplane().resync().await.unwrap();
         }
 
-        shell(&world.switch, &format!("ip link set n0 mtu {path}; ip link set n1 mtu 9000")).unwrap();
+        shell(
+            &world.switch,
+            &format!("ip link set n0 mtu {path}; ip link set n1 mtu 9000"),
+        )
+        .unwrap();
         world.apply().await;
         for node in 0..2 {
             let PathStatus { mtu, faults, .. } = check(&world, node).await;
@@ -38,10 +52,14 @@ async fn large_transfers_survive_path_mtu_black_hole() {
         world.nodes[1].open().await;
         world.apply().await;
         tcp_server(&world.task(1).netns, TARGET, "1");
-        for (from, to) in
-            [(&world.task(2).netns, (VIP, TARGET)), (&world.client, (world.nodes[1].address, PUBLISHED))]
-        {
-            assert!(tcp(from, to).unwrap().echo(10_000_000).unwrap(), "{path} to {to:?}");
+        for (from, to) in [
+            (&world.task(2).netns, (VIP, TARGET)),
+            (&world.client, (world.nodes[1].address, PUBLISHED)),
+        ] {
+            assert!(
+                tcp(from, to).unwrap().echo(10_000_000).unwrap(),
+                "{path} to {to:?}"
+            );
         }
     }
 }
@@ -64,11 +82,20 @@ async fn checksum_offload_is_disabled_on_faulty_nic() {
     }
     for node in 0..2 {
         assert_eq!(check(&world, node).await.faults, []);
-        shell(&world.nodes[node].netns, "ethtool -k eth0 | grep 'tx-checksumming: off'").unwrap();
+        shell(
+            &world.nodes[node].netns,
+            "ethtool -k eth0 | grep 'tx-checksumming: off'",
+        )
+        .unwrap();
     }
     tcp_server(&world.task(1).netns, TARGET, "1");
     udp_server(&world.task(1).netns, world.task(1).address, TARGET, "1");
-    assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(100_000).unwrap());
+    assert!(
+        tcp(&world.task(2).netns, (VIP, TARGET))
+            .unwrap()
+            .echo(100_000)
+            .unwrap()
+    );
     udp_echo(&udp(&world.task(2).netns, (VIP, TARGET)), "whole").unwrap();
     // If the operator turns checksum offload back on, meshd leaves it on and only reports the checksum fault.
     shell(&world.nodes[0].netns, "ethtool -K eth0 tx on").unwrap();
@@ -80,8 +107,15 @@ async fn disconnected_peer_is_reported_without_disabling_checksum_offload() {
     let world = World::with_service(2, 1).await;
     assert_eq!(check(&world, 0).await.faults, []);
     shell(&world.switch, "ip link set n1 nomaster").unwrap();
-    assert_eq!(check(&world, 0).await.faults, [PathFault::Tunnel { port: 4789 }, PathFault::Probes]);
-    shell(&world.nodes[0].netns, "ethtool -k eth0 | grep 'tx-checksumming: on'").unwrap();
+    assert_eq!(
+        check(&world, 0).await.faults,
+        [PathFault::Tunnel { port: 4789 }, PathFault::Probes]
+    );
+    shell(
+        &world.nodes[0].netns,
+        "ethtool -k eth0 | grep 'tx-checksumming: on'",
+    )
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,9 +38,15 @@ async fn tasks_on_different_nodes_reach_each_other() {
         assert!(connection.echo(10 << 20).unwrap());
 
         let answer = udp_echo(&udp(&from.netns, (to.address, TARGET)), "hello").unwrap();
-        assert_eq!((answer.0, answer.1.ip()), (to.id.to_string(), IpAddr::V4(from.address)));
+        assert_eq!(
+            (answer.0, answer.1.ip()),
+            (to.id.to_string(), IpAddr::V4(from.address))
+        );
         assert!(ping(&from.netns, from.address, to.address, 56));
-        assert!(ping(&from.netns, from.address, to.address, 1422), "the network's MTU is 1450");
+        assert!(
+            ping(&from.netns, from.address, to.address, 1422),
+            "the network's MTU is 1450"
+        );
     }
     assert!(traffic::raw(&one.netns, one.address, two.address, 1, &[0; 1431]).is_err());
     let gateway = Ipv4Addr::new(10, 0, 1, 1);
@@ -85,7 +91,10 @@ async fn vip_balances_flows_across_all_backends() {
     let record = records.recv().await.unwrap();
     assert_eq!((record.event, record.path.kind), (FlowEvent::New, FlowKind::Vip));
     assert_eq!(record.path.frontend, SocketAddrV4::new(VIP, TARGET).into());
-    assert_eq!((record.path.network, record.path.service.as_deref()), (Some(VNI), Some("web")));
+    assert_eq!(
+        (record.path.network, record.path.service.as_deref()),
+        (Some(VNI), Some("web"))
+    );
     let live = world.nodes[0].dataplane().flows_where(100, |_| true).unwrap();
     let through_vip = live.iter().filter(|flow| flow.path.kind == FlowKind::Vip).count();
     assert!(through_vip >= 8, "{live:?}");
@@ -98,22 +107,36 @@ async fn vip_balances_flows_across_all_backends() {
 async fn published_port_preserves_client_address_on_every_node() {
     let world = World::with_service(3, 2).await;
     serve(&world, 2);
-    for (node, ports) in world.nodes.iter().zip(["40000 44999", "45000 49999", "50000 54999"]) {
+    for (node, ports) in world
+        .nodes
+        .iter()
+        .zip(["40000 44999", "45000 49999", "50000 54999"])
+    {
         // Give the client a separate range of source ports for each node that it connects to. Otherwise two flows with
         // the same source port could reach one backend through different nodes, and NAT would change the port of one of
         // them.
-        shell(&world.client, &format!("echo {ports} >/proc/sys/net/ipv4/ip_local_port_range")).unwrap();
+        shell(
+            &world.client,
+            &format!("echo {ports} >/proc/sys/net/ipv4/ip_local_port_range"),
+        )
+        .unwrap();
         let (mut met_tcp, mut met_udp) = (BTreeSet::new(), BTreeSet::new());
         // Open enough flows to reach every backend with near certainty. The load balancer picks the backend of a UDP
         // flow by hash.
         for _ in 0..40 {
             let mut connection = tcp(&world.client, (node.address, PUBLISHED)).unwrap();
-            assert_eq!(connection.seen, SocketAddr::new(CLIENT.into(), connection.local.port()));
+            assert_eq!(
+                connection.seen,
+                SocketAddr::new(CLIENT.into(), connection.local.port())
+            );
             assert!(connection.echo(100_000).unwrap());
             met_tcp.insert(connection.name);
             let socket = udp(&world.client, (node.address, PUBLISHED));
             let (name, seen) = udp_echo(&socket, "hello").unwrap();
-            assert_eq!(seen, SocketAddr::new(CLIENT.into(), socket.local_addr().unwrap().port()));
+            assert_eq!(
+                seen,
+                SocketAddr::new(CLIENT.into(), socket.local_addr().unwrap().port())
+            );
             met_udp.insert(name);
         }
         assert_eq!((met_tcp, met_udp), (names(2), names(2)), "{}", node.address);
@@ -185,7 +208,9 @@ async fn networks_with_same_subnet_are_isolated() {
         tcp_server(&world.task(id).netns, TARGET, &id.to_string());
     }
     let reached = |from: EndpointId, to: Ipv4Addr| {
-        tcp(&world.task(from).netns, (to, TARGET)).map(|connection| connection.name).ok()
+        tcp(&world.task(from).netns, (to, TARGET))
+            .map(|connection| connection.name)
+            .ok()
     };
     assert_eq!(reached(1, world.task(2).address).as_deref(), Some("2"));
     assert_eq!(reached(12, world.task(11).address).as_deref(), Some("11"));
@@ -214,11 +239,22 @@ async fn spoofed_source_is_dropped_and_counted() {
 
     traffic::raw(&one.netns, one.address, two.address, 17, &datagram(b"me")).unwrap();
     assert_eq!(listening.recv(&mut buffer).unwrap(), 2);
-    traffic::raw(&one.netns, Ipv4Addr::new(10, 0, 1, 77), two.address, 17, &datagram(b"no")).unwrap();
+    traffic::raw(
+        &one.netns,
+        Ipv4Addr::new(10, 0, 1, 77),
+        two.address,
+        17,
+        &datagram(b"no"),
+    )
+    .unwrap();
     assert!(listening.recv(&mut buffer).is_err());
     assert_eq!(world.nodes[0].drops("spoofed-address").await, 1);
 
-    Netlink::open(&one.netns).unwrap().set_mac("eth0", Mac([2, 0x42, 9, 9, 9, 9])).await.unwrap();
+    Netlink::open(&one.netns)
+        .unwrap()
+        .set_mac("eth0", Mac([2, 0x42, 9, 9, 9, 9]))
+        .await
+        .unwrap();
     traffic::raw(&one.netns, one.address, two.address, 17, &datagram(b"no")).unwrap();
     assert!(listening.recv(&mut buffer).is_err());
     assert!(world.nodes[0].drops("spoofed-mac").await >= 1);
@@ -236,7 +272,10 @@ async fn service_refuses_connections_only_while_it_has_no_backends() {
     let refused = |result: std::io::Result<traffic::EchoConnection>| result.err().map(|error| error.kind());
     let kind = Some(std::io::ErrorKind::ConnectionRefused);
     assert_eq!(refused(tcp(&world.task(1).netns, (VIP, TARGET))), kind);
-    assert_eq!(refused(tcp(&world.client, (world.nodes[1].address, PUBLISHED))), kind);
+    assert_eq!(
+        refused(tcp(&world.client, (world.nodes[1].address, PUBLISHED))),
+        kind
+    );
 
     world.vips[0].backends.clone_from(&backends);
     for port in &mut world.published {

@@ -22,7 +22,12 @@ async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {
         tcp_server(&world.task(1).netns, port, "1");
     }
     let check = |world: &World| {
-        assert!(tcp(&world.task(2).netns, (VIP, TARGET)).unwrap().echo(100_000).unwrap());
+        assert!(
+            tcp(&world.task(2).netns, (VIP, TARGET))
+                .unwrap()
+                .echo(100_000)
+                .unwrap()
+        );
         let refused = tcp(&world.task(2).netns, (VIP, 81)).map(drop).unwrap_err();
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
     };
@@ -30,7 +35,15 @@ async fn rules_apply_on_encrypted_networks_and_survive_a_restart() {
     world.nodes[0].dataplane = None;
     check(&world);
     world.nodes[0].open().await;
-    assert_eq!(world.nodes[0].dataplane().apply(world.state(0)).await.unwrap().policy_writes, 0);
+    assert_eq!(
+        world.nodes[0]
+            .dataplane()
+            .apply(world.state(0))
+            .await
+            .unwrap()
+            .policy_writes,
+        0
+    );
     check(&world);
 }
 
@@ -45,15 +58,35 @@ fd = libc.syscall(number, 7, struct.pack('QII', ctypes.addressof(path), 0, 0), 1
 sys.exit(libc.syscall(number, 22, struct.pack('i', fd), 4))";
     let mut world = World::with_service(1, 1).await;
     let rules = world.nodes[0].run_dir.join("bpf/maps/POLICY_RULES");
-    assert!(Command::new("python3").args(["-c", FREEZE]).arg(rules).status().unwrap().success());
+    assert!(
+        Command::new("python3")
+            .args(["-c", FREEZE])
+            .arg(rules)
+            .status()
+            .unwrap()
+            .success()
+    );
     for id in [2, 3] {
         world.add_task(id.into(), 0, VNI, Ipv4Addr::new(10, 0, 1, 10 + id));
     }
     world.set_policy(2, Label::Allow, "none");
-    let errors = world.nodes[0].dataplane().apply(world.state(0)).await.unwrap_err().errors;
-    assert!(matches!(errors[..], [DataplaneError::Endpoint { id: 2, .. }]), "{errors:?}");
-    let is_up =
-        |name: &str| shell(&world.nodes[0].netns, &format!("ip link show up {name} | grep -q UP")).is_ok();
+    let errors = world.nodes[0]
+        .dataplane()
+        .apply(world.state(0))
+        .await
+        .unwrap_err()
+        .errors;
+    assert!(
+        matches!(errors[..], [DataplaneError::Endpoint { id: 2, .. }]),
+        "{errors:?}"
+    );
+    let is_up = |name: &str| {
+        shell(
+            &world.nodes[0].netns,
+            &format!("ip link show up {name} | grep -q UP"),
+        )
+        .is_ok()
+    };
     assert_eq!(["mv2", "mv3"].map(is_up), [false, true]);
 }
 
@@ -61,7 +94,11 @@ sys.exit(libc.syscall(number, 22, struct.pack('i', fd), 4))";
 async fn host_process_cannot_send_into_task_veth() {
     let world = World::with_service(1, 1).await;
     let node = &world.nodes[0];
-    let socket = node.netns.run(|| UdpSocket::bind((node.address, 0))).unwrap().unwrap();
+    let socket = node
+        .netns
+        .run(|| UdpSocket::bind((node.address, 0)))
+        .unwrap()
+        .unwrap();
     SockRef::from(&socket).bind_device(Some(b"mv1")).unwrap();
     socket.set_broadcast(true).unwrap();
     let sent = socket.send_to(b"hello", (Ipv4Addr::BROADCAST, TARGET));

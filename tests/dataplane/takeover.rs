@@ -25,7 +25,12 @@ async fn old_and_new_connections_survive_daemon_restart() {
     let mut world = World::with_service(2, 2).await;
     for id in [1, 2] {
         tcp_server(&world.task(id).netns, TARGET, &id.to_string());
-        udp_server(&world.task(id).netns, Ipv4Addr::UNSPECIFIED, TARGET, &id.to_string());
+        udp_server(
+            &world.task(id).netns,
+            Ipv4Addr::UNSPECIFIED,
+            TARGET,
+            &id.to_string(),
+        );
     }
     let from = world.task(1).netns.clone();
     let nodes: Vec<Ipv4Addr> = world.nodes.iter().map(|node| node.address).collect();
@@ -34,7 +39,12 @@ async fn old_and_new_connections_survive_daemon_restart() {
         (&world.client, (nodes[0], PUBLISHED)),
         (&world.client, (nodes[1], PUBLISHED)),
     ];
-    let mut old: Vec<_> = routes.iter().cycle().take(100).map(|(from, to)| tcp(from, *to).unwrap()).collect();
+    let mut old: Vec<_> = routes
+        .iter()
+        .cycle()
+        .take(100)
+        .map(|(from, to)| tcp(from, *to).unwrap())
+        .collect();
     let begun = std::time::Instant::now();
     let (stop, made) = (AtomicBool::new(false), AtomicU32::new(0));
     let client = world.client.clone();
@@ -42,7 +52,10 @@ async fn old_and_new_connections_survive_daemon_restart() {
         let prober = scope.spawn(|| {
             // Include UDP traffic, because it has no retransmission. A single packet that is lost during a meshd
             // restart then fails the test.
-            let mut datagrams: Vec<_> = nodes.iter().map(|node| udp(&client, (*node, PUBLISHED))).collect();
+            let mut datagrams: Vec<_> = nodes
+                .iter()
+                .map(|node| udp(&client, (*node, PUBLISHED)))
+                .collect();
             datagrams.extend((0..2).map(|_| udp(&from, (VIP, TARGET))));
             while !stop.load(Ordering::Relaxed) {
                 for socket in &datagrams {
@@ -76,7 +89,11 @@ async fn old_and_new_connections_survive_daemon_restart() {
         stop.store(true, Ordering::Relaxed);
         prober.join().unwrap();
     });
-    println!("{} new connections in {:?}", 3 * made.into_inner(), begun.elapsed());
+    println!(
+        "{} new connections in {:?}",
+        3 * made.into_inner(),
+        begun.elapsed()
+    );
     for connection in &mut old {
         assert!(connection.echo(100_000).unwrap());
     }
@@ -91,10 +108,21 @@ async fn interface_that_was_deleted_while_daemon_was_stopped_is_recreated() {
     netlink.delete_link("mv1").await.unwrap();
     world.nodes[0].open().await;
     let report = world.nodes[0].dataplane().apply(world.state(0)).await.unwrap();
-    let added = report.devices.iter().filter(|step| step.starts_with("add")).count();
+    let added = report
+        .devices
+        .iter()
+        .filter(|step| step.starts_with("add"))
+        .count();
     assert_eq!(added, 1, "{report:?}");
     assert!(tcp(&world.task(1).netns, (world.task(2).address, TARGET)).is_ok());
-    assert!(world.nodes[0].dataplane().apply(world.state(0)).await.unwrap().is_empty());
+    assert!(
+        world.nodes[0]
+            .dataplane()
+            .apply(world.state(0))
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,9 +132,20 @@ async fn tampered_maps_and_interfaces_are_repaired_and_repairs_are_counted() {
     let mut peers: HashMap<_, Be32, Peer> = HashMap::try_from(node.map("PEERS")).unwrap();
     peers.remove(&world.nodes[1].address.into()).unwrap();
     let mut vips: HashMap<_, EndpointKey, Frontend> = HashMap::try_from(node.map("VIPS")).unwrap();
-    let key = EndpointKey { vni: VNI, address: VIP.into() };
+    let key = EndpointKey {
+        vni: VNI,
+        address: VIP.into(),
+    };
     let entry = vips.get(&key, 0).unwrap();
-    vips.insert(key, Frontend { offset: u32::MAX, ..entry }, 0).unwrap();
+    vips.insert(
+        key,
+        Frontend {
+            offset: u32::MAX,
+            ..entry
+        },
+        0,
+    )
+    .unwrap();
     let netlink = Netlink::open(&node.netns).unwrap();
     netlink.delete_link("mv1").await.unwrap();
     netlink.delete_link("mesh-vx").await.unwrap();
@@ -125,7 +164,10 @@ async fn pinned_map_with_wrong_layout_is_replaced() {
     world.nodes[0].dataplane = None;
     let maps = world.nodes[0].run_dir.join("bpf/maps");
     std::fs::remove_file(maps.join("VIPS")).unwrap();
-    MapData::from_pin(maps.join("TASK_INTERFACES")).unwrap().pin(maps.join("VIPS")).unwrap();
+    MapData::from_pin(maps.join("TASK_INTERFACES"))
+        .unwrap()
+        .pin(maps.join("VIPS"))
+        .unwrap();
     world.nodes[0].open().await;
     world.apply().await;
     tcp_server(&world.task(1).netns, TARGET, "1");
@@ -138,12 +180,20 @@ async fn pinned_map_with_wrong_layout_is_replaced() {
 async fn removing_backend_moves_its_udp_flows_and_closes_its_tcp_connections() {
     let mut world = World::with_service(2, 2).await;
     for id in [1, 2] {
-        udp_server(&world.task(id).netns, Ipv4Addr::UNSPECIFIED, TARGET, &id.to_string());
+        udp_server(
+            &world.task(id).netns,
+            Ipv4Addr::UNSPECIFIED,
+            TARGET,
+            &id.to_string(),
+        );
         tcp_server(&world.task(id).netns, TARGET, &id.to_string());
     }
     let from = world.task(1).netns.clone();
     let sockets: Vec<_> = (0..4).map(|_| udp(&from, (VIP, TARGET))).collect();
-    let first: Vec<String> = sockets.iter().map(|socket| udp_echo(socket, "hello").unwrap().0).collect();
+    let first: Vec<String> = sockets
+        .iter()
+        .map(|socket| udp_echo(socket, "hello").unwrap().0)
+        .collect();
     assert!(first.contains(&"2".to_owned()));
     let mut streams: Vec<_> = (0..4).map(|_| tcp(&from, (VIP, TARGET)).unwrap()).collect();
 
@@ -153,7 +203,10 @@ async fn removing_backend_moves_its_udp_flows_and_closes_its_tcp_connections() {
     }
     world.apply().await;
     for stream in &mut streams {
-        assert!(stream.echo(1000).unwrap(), "a drained backend keeps its connections");
+        assert!(
+            stream.echo(1000).unwrap(),
+            "a drained backend keeps its connections"
+        );
     }
     for _ in 0..8 {
         assert_eq!(tcp(&from, (VIP, TARGET)).unwrap().name, "1");
@@ -162,7 +215,9 @@ async fn removing_backend_moves_its_udp_flows_and_closes_its_tcp_connections() {
     world.apply().await;
     for socket in &sockets {
         // Retry once, because the first packet after the backend's removal may be dropped.
-        let answer = udp_echo(socket, "again").or_else(|_| udp_echo(socket, "again")).unwrap();
+        let answer = udp_echo(socket, "again")
+            .or_else(|_| udp_echo(socket, "again"))
+            .unwrap();
         assert_eq!(answer.0, "1");
     }
     for stream in &mut streams {
@@ -186,9 +241,21 @@ async fn flows_expire_only_when_both_directions_are_idle() {
             sport: Be16::new(port),
             dport: Be16::new(53),
         };
-        let rewrite = Tuple { dst: Ipv4Addr::new(10, 0, 1, 4).into(), ..original };
-        let flow = Flow { partner_vni: VNI, state: State::Established as u8, ..Flow::default() };
-        let forward = Flow { rewrite, direction: Direction::Forward as u8, seen: seen_forward, ..flow };
+        let rewrite = Tuple {
+            dst: Ipv4Addr::new(10, 0, 1, 4).into(),
+            ..original
+        };
+        let flow = Flow {
+            partner_vni: VNI,
+            state: State::Established as u8,
+            ..Flow::default()
+        };
+        let forward = Flow {
+            rewrite,
+            direction: Direction::Forward as u8,
+            seen: seen_forward,
+            ..flow
+        };
         let reverse = Flow {
             rewrite: original.reversed(),
             direction: Direction::Reverse as u8,
@@ -201,7 +268,10 @@ async fn flows_expire_only_when_both_directions_are_idle() {
     }
     open_and_collect(&mut world.nodes[0], 2).await;
     let there = |key: &FlowKey| flows.get(key, 0).is_ok();
-    let left: Vec<_> = keys.iter().map(|(forward, reverse)| (there(forward), there(reverse))).collect();
+    let left: Vec<_> = keys
+        .iter()
+        .map(|(forward, reverse)| (there(forward), there(reverse)))
+        .collect();
     assert_eq!(left, [(false, false), (true, true), (true, true)]);
 }
 
@@ -216,9 +286,22 @@ async fn closed_connections_expire_early_when_conntrack_map_fills_up() {
     let (closed, living) = (33_000, 100);
     for number in 0..closed + living {
         let src = Ipv4Addr::from_bits(0x0a63_0000 + number).into();
-        let tuple = Tuple { src, ..Tuple::default() };
-        let state = if number < closed { State::Closing } else { State::Established } as u8;
-        let flow = Flow { rewrite: tuple.reversed(), partner_vni: VNI, state, seen, ..Flow::default() };
+        let tuple = Tuple {
+            src,
+            ..Tuple::default()
+        };
+        let state = if number < closed {
+            State::Closing
+        } else {
+            State::Established
+        } as u8;
+        let flow = Flow {
+            rewrite: tuple.reversed(),
+            partner_vni: VNI,
+            state,
+            seen,
+            ..Flow::default()
+        };
         flows.insert(FlowKey::new(VNI, tuple, TCP), flow, 0).unwrap();
     }
     open_and_collect(&mut world.nodes[0], closed.into()).await;
@@ -236,6 +319,10 @@ async fn adding_service_does_not_touch_other_services() {
     let report = dataplane.apply(state.clone()).await.unwrap();
     // Expect 21 eBPF map writes for the new service. One write adds the VIP. The other 20 clear the draining flag of
     // the ten backends, which is stored in two maps.
-    assert_eq!((report.devices.len(), report.maps.len()), (0, 1 + 2 * 10), "{report:?}");
+    assert_eq!(
+        (report.devices.len(), report.maps.len()),
+        (0, 1 + 2 * 10),
+        "{report:?}"
+    );
     assert!(dataplane.resync().await.unwrap().is_empty());
 }

@@ -107,7 +107,11 @@ pub fn tcp(netns: &Netns, to: impl Into<SocketAddr>) -> std::io::Result<EchoConn
 
 /// Returns the unspecified address in the IP version of `other`, with port 0.
 fn any_like(other: SocketAddr) -> SocketAddr {
-    if other.is_ipv6() { (Ipv6Addr::UNSPECIFIED, 0).into() } else { (Ipv4Addr::UNSPECIFIED, 0).into() }
+    if other.is_ipv6() {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    }
 }
 
 /// Connects from source `port` in `netns` to a `tcp_server` and reads its greeting.
@@ -135,7 +139,12 @@ pub fn tcp_bound(
         reader.read_line(&mut line)?;
         let (name, seen) = line.trim().split_once(' ').ok_or(ErrorKind::UnexpectedEof)?;
         let seen = seen.parse().map_err(|_| ErrorKind::InvalidData)?;
-        Ok(EchoConnection { name: name.to_owned(), seen, local, reader })
+        Ok(EchoConnection {
+            name: name.to_owned(),
+            seen,
+            local,
+            reader,
+        })
     };
     netns.run(connect).unwrap()
 }
@@ -163,7 +172,10 @@ pub fn udp_echo(socket: &UdpSocket, text: &str) -> std::io::Result<(String, Sock
     let mut words = answer.splitn(3, ' ');
     let (name, seen, echoed) = (words.next(), words.next(), words.next());
     assert_eq!(echoed, Some(text));
-    let seen = seen.unwrap_or_default().parse().map_err(|_| ErrorKind::InvalidData)?;
+    let seen = seen
+        .unwrap_or_default()
+        .parse()
+        .map_err(|_| ErrorKind::InvalidData)?;
     Ok((name.unwrap_or_default().to_owned(), seen))
 }
 
@@ -175,7 +187,9 @@ pub fn raw(
     protocol: u8,
     payload: &[u8],
 ) -> std::io::Result<()> {
-    netns.run(|| RawSocket::new()?.send(source, to, protocol, payload)).unwrap()
+    netns
+        .run(|| RawSocket::new()?.send(source, to, protocol, payload))
+        .unwrap()
 }
 
 /// A raw socket for sending IP packets with arbitrary source addresses.
@@ -200,7 +214,8 @@ impl RawSocket {
 
     /// Sends a packet that already has an IP header.
     pub fn send_packet(&self, to: Ipv4Addr, packet: &[u8]) -> std::io::Result<()> {
-        self.0.send_to(packet, &SockAddr::from(SocketAddrV4::new(to, 0)))?;
+        self.0
+            .send_to(packet, &SockAddr::from(SocketAddrV4::new(to, 0)))?;
         Ok(())
     }
 
@@ -261,7 +276,9 @@ pub fn checksum(bytes: &[u8]) -> u16 {
 pub fn frames(netns: &Netns, interface: &str) -> Socket {
     let open = || {
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(i32::from(3_u16.to_be()).into())).unwrap();
-        let mut all = nix::ifaddrs::getifaddrs().unwrap().filter(|it| it.interface_name == interface);
+        let mut all = nix::ifaddrs::getifaddrs()
+            .unwrap()
+            .filter(|it| it.interface_name == interface);
         let link = all.find_map(|it| it.address?.as_link_addr().copied()).unwrap();
         nix::sys::socket::bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &link).unwrap();
         socket

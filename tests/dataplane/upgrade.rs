@@ -1,4 +1,4 @@
-//! Tests that meshd takes over from a release whose BPF maps have other layouts. `tests/lab/upgrade.rs` does the same
+//! Tests that meshd takes over from a release whose BPF maps have other layouts. `tests/lab/cluster/upgrade.rs` does the same
 //! with the binaries of two releases.
 
 use std::collections::VecDeque;
@@ -41,14 +41,22 @@ fn resize_values<K: Pod, const FROM: usize, const TO: usize>(node: &Node, name: 
     replace_map(node, name, MapType::Hash, TO);
     let mut new: HashMap<_, K, [u8; TO]> = node.map(name).try_into().unwrap();
     for (key, value) in old.iter().map(Result::unwrap) {
-        new.insert(key, std::array::from_fn(|at| value.get(at).copied().unwrap_or(0xff)), 0).unwrap();
+        new.insert(
+            key,
+            std::array::from_fn(|at| value.get(at).copied().unwrap_or(0xff)),
+            0,
+        )
+        .unwrap();
     }
 }
 
 /// Loads the programs with the node's pinned maps.
 fn load_object(node: &Node) -> Ebpf {
     let mut loader = EbpfLoader::new();
-    for name in map::ALL.into_iter().filter(|name| !map::NOT_PINNED.contains(name)) {
+    for name in map::ALL
+        .into_iter()
+        .filter(|name| !map::NOT_PINNED.contains(name))
+    {
         loader.map_pin_path(name, node.run_dir.join("bpf/maps").join(name));
     }
     loader.load(OBJECT).unwrap()
@@ -63,7 +71,9 @@ fn loaded<'a>(object: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
 }
 
 fn flows_id(node: &Node) -> u32 {
-    MapInfo::from_pin(node.run_dir.join("bpf/maps").join(map::FLOWS)).unwrap().id()
+    MapInfo::from_pin(node.run_dir.join("bpf/maps").join(map::FLOWS))
+        .unwrap()
+        .id()
 }
 
 /// Waits until the kernel has freed the BPF map `id`. This proves that all programs that used the map are detached.
@@ -82,7 +92,12 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     let mut world = World::with_service(2, 2).await;
     for id in [1, 2] {
         tcp_server(&world.task(id).netns, TARGET, &id.to_string());
-        udp_server(&world.task(id).netns, Ipv4Addr::UNSPECIFIED, TARGET, &id.to_string());
+        udp_server(
+            &world.task(id).netns,
+            Ipv4Addr::UNSPECIFIED,
+            TARGET,
+            &id.to_string(),
+        );
     }
     tcp_server(&world.client, TARGET, "outside");
     let (task, client) = (world.task(1).netns.clone(), world.client.clone());
@@ -92,10 +107,17 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
         (&client, (world.nodes[0].address, PUBLISHED)),
         (&client, (world.nodes[1].address, PUBLISHED)),
     ];
-    let mut connections: Vec<_> =
-        routes.iter().cycle().take(40).map(|(from, to)| tcp(from, *to).unwrap()).collect();
+    let mut connections: Vec<_> = routes
+        .iter()
+        .cycle()
+        .take(40)
+        .map(|(from, to)| tcp(from, *to).unwrap())
+        .collect();
     let sockets: Vec<_> = (0..16).map(|_| udp(&task, (VIP, TARGET))).collect();
-    let backends_before: Vec<_> = sockets.iter().map(|socket| udp_echo(socket, "hello").unwrap()).collect();
+    let backends_before: Vec<_> = sockets
+        .iter()
+        .map(|socket| udp_echo(socket, "hello").unwrap())
+        .collect();
 
     let node = &mut world.nodes[0];
     node.dataplane = None;
@@ -104,16 +126,37 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     let pin = node.run_dir.join("bpf/links/retired-lo");
     let mut object = load_object(node);
     let retired = loaded(&mut object, program::LOOPBACK_INGRESS);
-    tcx::attach_pinned(retired, &node.netns, "lo", TcAttachType::Egress, LinkOrder::last(), &pin).unwrap();
+    tcx::attach_pinned(
+        retired,
+        &node.netns,
+        "lo",
+        TcAttachType::Egress,
+        LinkOrder::last(),
+        &pin,
+    )
+    .unwrap();
     drop(object);
     // Simulate another release's map layouts. `FLOWS` gets shorter values, as before an upgrade, and two other maps get
     // longer values, as before a downgrade. Add enough entries to `FLOWS` that copying it takes several batches.
     let mut flows: HashMap<_, FlowKey, Flow> = node.map(map::FLOWS).try_into().unwrap();
     let seen = mesh_dataplane::monotonic_now();
-    let padding = (10_000..13_000).map(|vni| FlowKey { vni, ..FlowKey::default() });
-    padding
-        .clone()
-        .for_each(|key| flows.insert(key, Flow { seen, created: 7, ..Flow::default() }, 0).unwrap());
+    let padding = (10_000..13_000).map(|vni| FlowKey {
+        vni,
+        ..FlowKey::default()
+    });
+    padding.clone().for_each(|key| {
+        flows
+            .insert(
+                key,
+                Flow {
+                    seen,
+                    created: 7,
+                    ..Flow::default()
+                },
+                0,
+            )
+            .unwrap();
+    });
     drop(flows);
     resize_values::<FlowKey, FLOW, { std::mem::offset_of!(Flow, created) }>(node, map::FLOWS);
     resize_values::<FlowKey, FLOW, { FLOW + 8 }>(node, map::FLOWS_OPENING);
@@ -121,14 +164,25 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
 
     node.open().await;
     let flows: HashMap<_, FlowKey, Flow> = node.map(map::FLOWS).try_into().unwrap();
-    padding.for_each(|key| assert_eq!(flows.get(&key, 0).unwrap(), Flow { seen, ..Flow::default() }));
+    padding.for_each(|key| {
+        assert_eq!(
+            flows.get(&key, 0).unwrap(),
+            Flow {
+                seen,
+                ..Flow::default()
+            }
+        );
+    });
     wait_until_freed(old_flows);
     for connection in &mut connections {
         assert!(connection.echo(10_000).unwrap());
     }
     // Send in reverse order. If the conntrack entries were lost, round robin would then select different backends.
-    let mut backends_after: Vec<_> =
-        sockets.iter().rev().map(|socket| udp_echo(socket, "hello").unwrap()).collect();
+    let mut backends_after: Vec<_> = sockets
+        .iter()
+        .rev()
+        .map(|socket| udp_echo(socket, "hello").unwrap())
+        .collect();
     backends_after.reverse();
     assert_eq!(backends_after, backends_before);
     tcp(&task, (VIP, TARGET)).expect("the VIP should work before a state is applied");
@@ -140,11 +194,18 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
 /// different map type. Unlike a different value size, a different type needs no second build of the programs.
 fn run_other_release(node: &Node) {
     for name in map::FLOW_MAPS {
-        let kind = if name == map::FLOWS { MapType::LruHash } else { MapType::Hash };
+        let kind = if name == map::FLOWS {
+            MapType::LruHash
+        } else {
+            MapType::Hash
+        };
         replace_map(node, name, kind, size_of::<Flow>());
     }
     let mut object = load_object(node);
-    for pin in std::fs::read_dir(node.run_dir.join("bpf/links")).unwrap().map(Result::unwrap) {
+    for pin in std::fs::read_dir(node.run_dir.join("bpf/links"))
+        .unwrap()
+        .map(Result::unwrap)
+    {
         let name = pin.file_name().into_string().unwrap();
         let (program, interface) = name.split_once('-').unwrap();
         assert!(tcx::update_pinned(loaded(&mut object, program), interface, &pin.path()).unwrap());
@@ -195,7 +256,12 @@ fn is_foreign(node: &Node, port: u16) -> bool {
     let programs = aya::programs::loaded_programs().filter_map(|program| program.ok()?.map_ids().ok()?);
     let has_name =
         |id: &u32| MapInfo::from_id(*id).is_ok_and(|it| it.name_as_str() == Some(map::FOREIGN_PORTS));
-    let newest = programs.filter(|maps| maps.contains(&flows)).flatten().filter(has_name).max().unwrap();
+    let newest = programs
+        .filter(|maps| maps.contains(&flows))
+        .flatten()
+        .filter(has_name)
+        .max()
+        .unwrap();
     let bitmap: Array<_, u64> = Map::Array(MapData::from_id(newest).unwrap()).try_into().unwrap();
     let (index, bit) = map::port_bit(Be16::new(port));
     bitmap.get(&index, 0).unwrap() & bit != 0
@@ -208,10 +274,22 @@ async fn port_bitmap_is_rebuilt_from_published_ports_and_flows() {
     let mut world = World::with_service(1, 1).await;
     tcp_server(&world.task(1).netns, TARGET, "1");
     let _request = tcp(&world.client, (world.nodes[0].address, PUBLISHED)).unwrap();
-    let outside = world.client.run(|| TcpListener::bind((CLIENT, TARGET))).unwrap().unwrap();
-    let mut egress = world.task(1).netns.run(|| TcpStream::connect((CLIENT, TARGET))).unwrap().unwrap();
+    let outside = world
+        .client
+        .run(|| TcpListener::bind((CLIENT, TARGET)))
+        .unwrap()
+        .unwrap();
+    let mut egress = world
+        .task(1)
+        .netns
+        .run(|| TcpStream::connect((CLIENT, TARGET)))
+        .unwrap()
+        .unwrap();
     for number in [UNUSED, IDLE] {
-        world.published.iter_mut().for_each(|port| port.published = number.try_into().unwrap());
+        world
+            .published
+            .iter_mut()
+            .for_each(|port| port.published = number.try_into().unwrap());
         world.apply().await;
     }
     let foreign = |node: &Node| [PUBLISHED, IDLE, UNUSED, 5432].map(|port| is_foreign(node, port));

@@ -25,7 +25,10 @@ const REMOTE: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 2);
 /// Creates the TUN device `name` in `netns` and brings it up with `address` in a /24 subnet.
 #[allow(unsafe_code)]
 fn tun(netns: &Netns, name: &str, address: Ipv4Addr) -> File {
-    let file = netns.run(|| File::options().read(true).write(true).open("/dev/net/tun")).unwrap().unwrap();
+    let file = netns
+        .run(|| File::options().read(true).write(true).open("/dev/net/tun"))
+        .unwrap()
+        .unwrap();
     // SAFETY: an all-zero `ifreq` is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
@@ -33,9 +36,13 @@ fn tun(netns: &Netns, name: &str, address: Ipv4Addr) -> File {
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI).try_into().unwrap();
     // SAFETY: `TUNSETIFF` takes a pointer to an `ifreq`, and `request` outlives the call.
-    assert_eq!(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) }, 0);
-    shell(netns, &format!("ip address add {address}/24 dev {name}; ip link set {name} mtu {MTU} up"))
-        .unwrap();
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+    assert_eq!(result, 0);
+    shell(
+        netns,
+        &format!("ip address add {address}/24 dev {name}; ip link set {name} mtu {MTU} up"),
+    )
+    .unwrap();
     file
 }
 
@@ -58,12 +65,20 @@ fn relay(ends: &[File; 2]) {
 /// at the other end of the VPN. The remote host advertises a TCP MSS of 1460, like an Ethernet host behind a VPN
 /// router.
 async fn with_vpn(backends: u8) -> (World, Netns) {
-    let (world, remote) = (World::with_service(2, backends).await, Netns::anonymous().unwrap());
+    let (world, remote) = (
+        World::with_service(2, backends).await,
+        Netns::anonymous().unwrap(),
+    );
     let node = &world.nodes[0];
     relay(&[tun(&node.netns, "vpn0", NODE), tun(&remote, "vpn0", REMOTE)]);
     shell(&remote, &format!("ip route add {NODE} dev vpn0 advmss 1460")).unwrap();
-    let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into()).await.unwrap();
-    assert_eq!(found.path_mtu, 1500, "the VPN should not lower the MTU of overlay networks");
+    let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into())
+        .await
+        .unwrap();
+    assert_eq!(
+        found.path_mtu, 1500,
+        "the VPN should not lower the MTU of overlay networks"
+    );
     let mut state = world.state(0);
     state.node.uplinks = found.names;
     node.dataplane().apply(state).await.unwrap();
@@ -79,7 +94,10 @@ async fn task_and_node_reach_host_behind_vpn() {
         let mut connection = tcp(from, (REMOTE, TARGET)).unwrap();
         assert_eq!(connection.seen.ip(), NODE);
         assert!(connection.echo(1_000_000).unwrap());
-        assert_eq!(udp_echo(&udp(from, (REMOTE, TARGET)), "hello").unwrap().1.ip(), NODE);
+        assert_eq!(
+            udp_echo(&udp(from, (REMOTE, TARGET)), "hello").unwrap().1.ip(),
+            NODE
+        );
     }
 }
 
@@ -105,7 +123,10 @@ async fn published_port_is_served_on_vpn() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reordered_fragments_from_vpn_are_delivered() {
     let (world, remote) = with_vpn(1).await;
-    let (server, client) = (listen(&world.task(1).netns, TARGET), SocketAddrV4::new(REMOTE, 5000));
+    let (server, client) = (
+        listen(&world.task(1).netns, TARGET),
+        SocketAddrV4::new(REMOTE, 5000),
+    );
     send(&remote, NODE, &fragments(client, (NODE, PUBLISHED), [2, 1, 0]));
     assert_eq!(sender(&server), client);
 }
@@ -124,14 +145,25 @@ async fn cluster_over_vpn_passes_path_checks() {
     }));
     world.add_service(1).await;
     for (node, peer) in [(0, 1), (1, 0)].map(|(node, peer)| (&world.nodes[node], &world.nodes[peer])) {
-        let status = node.dataplane().check_paths().await.unwrap().remove(&peer.address).unwrap();
+        let status = node
+            .dataplane()
+            .check_paths()
+            .await
+            .unwrap()
+            .remove(&peer.address)
+            .unwrap();
         assert_eq!((status.faults, status.mtu.map(usize::from)), (vec![], Some(MTU)));
-        udp(&node.netns, (peer.address, 4789)).send(b"fake VXLAN").unwrap();
+        udp(&node.netns, (peer.address, 4789))
+            .send(b"fake VXLAN")
+            .unwrap();
         assert_eq!(node.drops("forged-tunnel").await, 1);
     }
     tcp_server(&world.task(1).netns, TARGET, "1");
     let published = (world.nodes[1].address, PUBLISHED);
-    for (from, to) in [(&world.task(2).netns, (VIP, TARGET)), (&world.nodes[1].netns, published)] {
+    for (from, to) in [
+        (&world.task(2).netns, (VIP, TARGET)),
+        (&world.nodes[1].netns, published),
+    ] {
         assert!(tcp(from, to).unwrap().echo(1_000_000).unwrap(), "{to:?}");
     }
 }

@@ -65,7 +65,10 @@ impl Folder {
     /// Returns the mount points below this directory, starting with the most recently mounted.
     fn mounts(&self) -> Vec<PathBuf> {
         let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let points = table.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
+        let points = table
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .map(PathBuf::from);
         let mut below: Vec<PathBuf> = points.filter(|point| point.starts_with(&self.0)).collect();
         below.reverse();
         below
@@ -115,7 +118,15 @@ impl Node {
     pub fn disable_decap_flag(&self) {
         let mut map = Array::<_, NodeConfig>::try_from(self.map("CONFIG")).unwrap();
         let config = map.get(&0, 0).unwrap();
-        map.set(0, NodeConfig { flags: config.flags | WITHOUT_DECAP_FLAG, ..config }, 0).unwrap();
+        map.set(
+            0,
+            NodeConfig {
+                flags: config.flags | WITHOUT_DECAP_FLAG,
+                ..config
+            },
+            0,
+        )
+        .unwrap();
     }
 
     pub fn dataplane(&self) -> &Dataplane {
@@ -157,11 +168,24 @@ impl Node {
     }
 
     pub async fn drops(&self, reason: &str) -> u64 {
-        self.dataplane().counters().await.unwrap().drops.get(reason).copied().unwrap_or(0)
+        self.dataplane()
+            .counters()
+            .await
+            .unwrap()
+            .drops
+            .get(reason)
+            .copied()
+            .unwrap_or(0)
     }
 
     pub async fn packets(&self, path: &str) -> u64 {
-        self.dataplane().counters().await.unwrap().paths.get(path).map_or(0, |traffic| traffic.packets)
+        self.dataplane()
+            .counters()
+            .await
+            .unwrap()
+            .paths
+            .get(path)
+            .map_or(0, |traffic| traffic.packets)
     }
 }
 
@@ -254,7 +278,12 @@ impl World {
     /// and UDP port.
     pub async fn add_service(&mut self, backends: u8) {
         for index in 0..u8::try_from(self.nodes.len()).unwrap() {
-            self.add_task(u32::from(index) + 1, index.into(), VNI, Ipv4Addr::new(10, 0, 1, 3 + index));
+            self.add_task(
+                u32::from(index) + 1,
+                index.into(),
+                VNI,
+                Ipv4Addr::new(10, 0, 1, 3 + index),
+            );
         }
         let backends: BTreeSet<EndpointId> = (1..=u32::from(backends)).collect();
         self.vips.push(Vip {
@@ -286,15 +315,32 @@ impl World {
     pub fn add_task(&mut self, id: EndpointId, node: usize, vni: Vni, address: Ipv4Addr) {
         let path = self.folder.0.join(format!("task-{id}"));
         let netns = Netns::create(&path).unwrap();
-        self.tasks.push(Task { id, node, vni, address, netns, path, ifname: "eth0" });
+        self.tasks.push(Task {
+            id,
+            node,
+            vni,
+            address,
+            netns,
+            path,
+            ifname: "eth0",
+        });
     }
 
     /// Adds a second interface, `eth1`, to an existing task. `id` is the new interface's endpoint ID. The parameter
     /// `of` is the endpoint ID of the task's first interface.
     pub fn add_interface(&mut self, id: EndpointId, of: EndpointId, vni: Vni, address: Ipv4Addr) {
-        let Task { node, netns, path, .. } = self.task(of);
-        let task =
-            Task { id, node: *node, vni, address, netns: netns.clone(), path: path.clone(), ifname: "eth1" };
+        let Task {
+            node, netns, path, ..
+        } = self.task(of);
+        let task = Task {
+            id,
+            node: *node,
+            vni,
+            address,
+            netns: netns.clone(),
+            path: path.clone(),
+            ifname: "eth1",
+        };
         self.tasks.push(task);
     }
 
@@ -324,7 +370,11 @@ impl World {
             request_proxy: self.vips.iter().any(|vip| vip.proxied.is_some()),
             probed: BTreeSet::new(),
             networks: self.networks.clone(),
-            endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),
+            endpoints: self
+                .tasks
+                .iter()
+                .map(|task| (task.id, self.endpoint(task, node)))
+                .collect(),
             kept_addresses: Vec::new(),
             vips: self.vips.clone(),
             published: self.published.clone(),
@@ -373,6 +423,8 @@ impl World {
                 netns: task.path.clone(),
                 ifname: task.ifname.to_owned(),
                 default_route: task.ifname == "eth0",
+                replies: None,
+                may_use_metadata: false,
                 dns_client: (task.ifname == "eth0").then(|| dns_client(task.id)),
                 policy: self.policies.get(&task.id).cloned(),
                 accepts_ipv6: true,
@@ -395,9 +447,19 @@ impl World {
 
     /// Sets the network policy of task `id`, as if its service had the label `label` with the value `rules`.
     pub fn set_policy(&mut self, id: EndpointId, label: Label, rules: &str) {
-        let list =
-            RuleList { label, rules: mesh_policy::parse(label, rules, "").unwrap().into(), audit: false };
-        self.policies.insert(id, Policy { id: id.into(), service: format!("task{id}"), lists: vec![list] });
+        let list = RuleList {
+            label,
+            rules: mesh_policy::parse(label, rules, "").unwrap().into(),
+            audit: false,
+        };
+        self.policies.insert(
+            id,
+            Policy {
+                id: id.into(),
+                service: format!("task{id}"),
+                lists: vec![list],
+            },
+        );
     }
 
     /// Sets the network policy of task `id` with [`Self::set_policy`], and applies the new state on every node.
@@ -418,7 +480,11 @@ impl World {
         let machines = self.nodes[..nodes].iter().map(|node| (&node.netns, node.address));
         for (netns, address) in machines.chain([(&self.client, CLIENT)]) {
             let address = IpNet::new_assert(ipv6(address).into(), 64);
-            Netlink::open(netns).unwrap().add_address("eth0", address).await.unwrap();
+            Netlink::open(netns)
+                .unwrap()
+                .add_address("eth0", address)
+                .await
+                .unwrap();
         }
         self.ipv6 = Some(*b"the seed of the test run");
         self.apply().await;
@@ -432,7 +498,11 @@ impl World {
         self.apply().await;
         let mut all = Vec::new();
         for node in &self.nodes {
-            let device = node.netns.run(mesh_dataplane::open_encryption_device).unwrap().unwrap();
+            let device = node
+                .netns
+                .run(mesh_dataplane::open_encryption_device)
+                .unwrap()
+                .unwrap();
             let tunnels = Arc::new(node.netns.run(|| Tunnels::open(device)).unwrap().unwrap());
             all.push(Arc::clone(&tunnels));
             std::thread::spawn(move || tunnels.run());
@@ -458,7 +528,11 @@ impl World {
 
     /// Returns the number of mount points under `below`.
     pub fn mounts(&self, below: &Path) -> usize {
-        self.folder.mounts().iter().filter(|point| point.starts_with(below)).count()
+        self.folder
+            .mounts()
+            .iter()
+            .filter(|point| point.starts_with(below))
+            .count()
     }
 }
 
@@ -474,19 +548,44 @@ pub fn dns_client(id: EndpointId) -> Ipv4Addr {
 
 pub fn network(subnet: &str, gateway: &str) -> Network {
     let (subnet, gateway) = (subnet.parse().unwrap(), gateway.parse().unwrap());
-    Network { name: String::new(), subnet, gateway, mtu: 1450, internal: false, ingress: false }
+    Network {
+        name: String::new(),
+        subnet,
+        gateway,
+        mtu: 1450,
+        internal: false,
+        ingress: false,
+    }
 }
 
 /// Connects `netns` to the test cluster's bridge with a veth pair. The end on the bridge is named `port`, and the end
 /// in `netns` is `eth0` with `address`.
 pub async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr) {
-    let here = VethEnd { name: port, mac: None, netns: None };
-    let there = VethEnd { name: "eth0", mac: None, netns: Some(netns) };
-    switch.add_veth(&Veth { here, there, mtu: 1500 }).await.unwrap();
+    let here = VethEnd {
+        name: port,
+        mac: None,
+        netns: None,
+    };
+    let there = VethEnd {
+        name: "eth0",
+        mac: None,
+        netns: Some(netns),
+    };
+    switch
+        .add_veth(&Veth {
+            here,
+            there,
+            mtu: 1500,
+        })
+        .await
+        .unwrap();
     switch.set_controller(port, Some("br0")).await.unwrap();
     switch.set_up(port, true).await.unwrap();
     let inside = Netlink::open(netns).unwrap();
-    inside.add_address("eth0", IpNet::new(address.into(), 24).unwrap()).await.unwrap();
+    inside
+        .add_address("eth0", IpNet::new(address.into(), 24).unwrap())
+        .await
+        .unwrap();
     inside.set_up("lo", true).await.unwrap();
     inside.set_up("eth0", true).await.unwrap();
 }
@@ -494,8 +593,15 @@ pub async fn plug(switch: &Netlink, netns: &Netns, port: &str, address: Ipv4Addr
 /// Runs a shell script in the network namespace `netns`. If the script fails, the error contains the script's standard
 /// error output.
 pub fn shell(netns: &Netns, script: &str) -> Result<(), String> {
-    let done = netns.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap().unwrap();
-    if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).trim().to_owned()) }
+    let done = netns
+        .run(|| Command::new("sh").args(["-ec", script]).output())
+        .unwrap()
+        .unwrap();
+    if done.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
+    }
 }
 
 /// Waits until the host has been up for `minimum` nanoseconds. Returns the uptime (`CLOCK_MONOTONIC`) in nanoseconds.

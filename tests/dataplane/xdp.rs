@@ -14,7 +14,14 @@ use crate::world::{CLIENT, PUBLISHED, TARGET, World, plug, shell};
 #[allow(unsafe_code)]
 fn bpf(command: i32, attributes: &[u64]) -> OwnedFd {
     // SAFETY: the kernel reads only the given bytes, and the callers keep the memory alive to which they point.
-    let fd = unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
+    let fd = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            attributes.as_ptr(),
+            size_of_val(attributes),
+        )
+    };
     assert!(fd >= 0, "{}", std::io::Error::last_os_error());
     // SAFETY: the descriptor is new, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd.try_into().unwrap()) }
@@ -32,10 +39,23 @@ fn physical_link(world: &World) -> OwnedFd {
     /// The instructions `r0 = XDP_PASS` and `exit`.
     static PASS: [u64; 2] = [0x2_0000_00b7, 0x95];
     shell(&world.switch, "ethtool -K n1 tx off").unwrap();
-    let program = bpf(PROG_LOAD, &[PROG_TYPE_XDP | (2 << 32), PASS.as_ptr() as u64, c"GPL".as_ptr() as u64]);
+    let program = bpf(
+        PROG_LOAD,
+        &[
+            PROG_TYPE_XDP | (2 << 32),
+            PASS.as_ptr() as u64,
+            c"GPL".as_ptr() as u64,
+        ],
+    );
     let attach = || {
         let ifindex = u64::from(nix::net::if_::if_nametoindex("n1").unwrap());
-        bpf(LINK_CREATE, &[u64::try_from(program.as_raw_fd()).unwrap() | (ifindex << 32), ATTACH_TYPE_XDP])
+        bpf(
+            LINK_CREATE,
+            &[
+                u64::try_from(program.as_raw_fd()).unwrap() | (ifindex << 32),
+                ATTACH_TYPE_XDP,
+            ],
+        )
     };
     world.switch.run(attach).unwrap()
 }
@@ -59,11 +79,18 @@ async fn connection_survives_xdp_mode_changes() {
             let before = node.packets("xdp").await;
             for (round, bytes) in [100; 50].into_iter().chain([1_000_000]).enumerate() {
                 let echoed = connection.echo(bytes);
-                assert!(matches!(echoed, Ok(true)), "{mode:?}, {reply:?}, round {round}: {echoed:?}");
+                assert!(
+                    matches!(echoed, Ok(true)),
+                    "{mode:?}, {reply:?}, round {round}: {echoed:?}"
+                );
             }
             let carried = node.packets("xdp").await - before;
             assert!(
-                if mode == XdpMode::Off { carried == 0 } else { carried > 20 },
+                if mode == XdpMode::Off {
+                    carried == 0
+                } else {
+                    carried > 20
+                },
                 "{mode:?}, {reply:?}: {carried}"
             );
         }
@@ -81,7 +108,13 @@ async fn xdp_is_disabled_if_its_self_test_cannot_transmit_packets() {
         // Replace the NIC, because each NIC is tested once.
         let node = &world.nodes[1];
         shell(&node.netns, "ip link delete eth0").unwrap();
-        plug(&Netlink::open(&world.switch).unwrap(), &node.netns, "n1", node.address).await;
+        plug(
+            &Netlink::open(&world.switch).unwrap(),
+            &node.netns,
+            "n1",
+            node.address,
+        )
+        .await;
         shell(&node.netns, "ip link set eth0 address 02:00:00:00:00:12").unwrap();
         shell(&world.switch, "ethtool -K n1 tx off").unwrap();
         for other in [&world.client, &world.nodes[0].netns] {
@@ -91,12 +124,32 @@ async fn xdp_is_disabled_if_its_self_test_cannot_transmit_packets() {
         world.apply().await;
         node.dataplane().resync().await.unwrap();
         let before = node.packets("xdp").await;
-        assert!(tcp(&world.client, (node.address, PUBLISHED)).unwrap().echo(100_000).unwrap());
-        assert_eq!(node.packets("xdp").await, before, "XDP forwarded packets before its self-test");
+        assert!(
+            tcp(&world.client, (node.address, PUBLISHED))
+                .unwrap()
+                .echo(100_000)
+                .unwrap()
+        );
+        assert_eq!(
+            node.packets("xdp").await,
+            before,
+            "XDP forwarded packets before its self-test"
+        );
         let paths = world.nodes[1].dataplane().check_paths().await;
-        let status = world.nodes[1].dataplane().xdp_status().await.borrow().clone().unwrap();
+        let status = world.nodes[1]
+            .dataplane()
+            .xdp_status()
+            .await
+            .borrow()
+            .clone()
+            .unwrap();
         assert_eq!(status.mode, mode, "{status}: {paths:?}");
-        assert!(tcp(&world.client, (world.nodes[1].address, PUBLISHED)).unwrap().echo(100_000).unwrap());
+        assert!(
+            tcp(&world.client, (world.nodes[1].address, PUBLISHED))
+                .unwrap()
+                .echo(100_000)
+                .unwrap()
+        );
     }
 }
 
@@ -126,6 +179,10 @@ async fn xdp_keeps_forwarding_connections_after_maglev_backends_change() {
         // Check that XDP handled most packets. The tc hook should see only the first two replies of each of the 100
         // connections, which is 200 packets. The limit allows for 80 more.
         assert!(by_tc().await - before < 280);
-        assert!(connections.iter_mut().all(|connection| connection.echo(10_000).unwrap()));
+        assert!(
+            connections
+                .iter_mut()
+                .all(|connection| connection.echo(10_000).unwrap())
+        );
     }
 }

@@ -24,14 +24,14 @@ lab_filter() (
     echo "binary(lab) & test(/^($*)/)"
 )
 
-# Usage: lab_part NAME SETUP_MODES PREFIX...
-# Defines a part that runs lab tests with all their repetitions, unless an earlier part has run them.
-# The upgrade tests need a second build, and `compose_projects::` needs files that are not in the repository.
-taken=(upgrade::upgrade_ compose_projects::)
+# Usage: lab_part NAME SETUP_MODES PATH
+# Defines a part that runs the lab tests under a module path with all their repetitions, unless an earlier part has run
+# them. The upgrade tests need a second build, and `compose_projects` needs files that are not in the repository.
+taken=(cluster::upgrade::upgrade_ stacks::compose_projects::)
 lab_part() {
     part "$1" with MESH_LAB_TMPFS="${tmpfs-true}" long run_tests "$2" \
-        "($(lab_filter "${@:3}")) - ($(lab_filter "${taken[@]}"))" --run-ignored all
-    taken+=("${@:3}")
+        "($(lab_filter "$3")) - ($(lab_filter "${taken[@]}"))" --run-ignored all
+    taken+=("$3")
 }
 
 lints() {
@@ -51,8 +51,14 @@ docker_runtime() {
     export MESH_RUNTIME=docker
     local features others
     features=$(sed -n '/^\[profile.features\]/,/^$/s/.*test(=\(.*\))$/\1/p' .config/nextest.toml)
-    others='compat::docker_py discovery:: explain:: images:: secrets:: service_options:: volume'
-    run_tests clients "$(lab_filter $features $others)" --run-ignored all
+    others=(
+        clients::{discovery::,docker_api::docker_py}
+        containers::image_distribution::
+        security::secrets::
+        services::{options,unschedulable_tasks}::
+        storage::volumes::{backups,commands,identity,moves}::
+    )
+    run_tests clients "$(lab_filter $features "${others[@]}")" --run-ignored all
 }
 
 # Usage: current_docker classic|containerd
@@ -61,7 +67,8 @@ current_docker() {
     .ci/setup docker
     local engine=${XDG_CACHE_HOME:-$HOME/.cache}/mesh/tools/current-docker
     export PATH=$engine/$1:$engine/bin:$PATH MESH_RUNTIME=docker
-    run_tests '' "binary(docker) | ($(lab_filter docker:: images:: registry::{private,unused}_ stack_build::))" --run-ignored all
+    local tests=(containers::{docker_runtime::,image_distribution::,registry::{private,unused}_} stacks::builds::)
+    run_tests '' "binary(docker) | ($(lab_filter "${tests[@]}"))" --run-ignored all
 }
 
 # Usage: upgrade TEST_PREFIX BUILD_ARGUMENT...
@@ -76,7 +83,7 @@ upgrade_from_release() {
     local commit
     commit=$(tests/upgrade/previous-release)
     [ -n "$commit" ] || skip 'there is no older supported release'
-    upgrade upgrade::upgrade_from_last release "$commit"
+    upgrade cluster::upgrade::upgrade_from_last release "$commit"
 }
 
 bin=${MESH_BIN:-$target/$(rustc --print host-tuple)/debug}
@@ -106,7 +113,8 @@ cargo_install() {
     "${git[@]}" commit --quiet --allow-empty --message snapshot
     (cd / && cargo install --debug --force --git "file://$work/source.git" --root "$work" --target-dir "$work/target" \
         meshd meshctl)
-    with MESH_BIN="$work/bin" run_tests '' "test(/^host_libc::/) | ($(lab_filter docs::{commands_to_add_,readme_} ingress::published_port_reaches))"
+    local tests=(clients::docs::getting_started::{commands_to_add_,readme_} network::ingress::published_port_reaches)
+    with MESH_BIN="$work/bin" run_tests '' "test(/^host_libc::/) | ($(lab_filter "${tests[@]}"))"
 }
 
 part lints lints
@@ -118,55 +126,61 @@ part packet long packet_tests
 part mutants packet_tests --ignored --nocapture
 part namespaces long run_tests '' 'binary(dataplane)'
 
-lab_part busy-cpu '' busy_cpu::
-lab_part failover '' failover:: linearizability:: lost_nodes:: manager_outage:: sessions::
-lab_part control-plane-faults '' control_plane_faults::
-lab_part clustered-software clients clustered_software::
-lab_part membership '' node_add:: walk::
-tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
-tmpfs=false lab_part volumes '' volume
-tmpfs=false lab_part repository backup repository:: repository_storage::
-tmpfs=false lab_part repository-faults backup repository_faults::
-tmpfs=false lab_part tutorial '' tutorials::production::
-lab_part updates clients proxies:: updates::
-lab_part hold clients hold::
-lab_part explain '' explain_traffic::
-lab_part releases clients releases::
-lab_part canaries '' canary::
-lab_part canary-matrix clients canary_matrix::
-lab_part stack '' stack:: stack_build::
-lab_part stack-traffic '' stack_traffic::
-lab_part budgets '' '\w+_budgets::'
-lab_part encryption '' cluster_encryption:: encryption:: sites:: tunnel_floods:: upgrade::encryption_
-lab_part certificates gateway gateway_certificates::
-lab_part gateway-updates gateway gateway_updates::
-lab_part gateway-clients gateway gateway_clients::
-lab_part gateway gateway gateway
-lab_part requests requests grpc:: requests::
-lab_part ipv6 ipv6 ipv6::
-lab_part dashboard browser dashboard::
-lab_part status clients status:: status_faults::loss_
-lab_part status-machines browser status_faults::faults_of_machines
-lab_part status-services browser status_faults::faults_of_services
-lab_part status-calm '' status_faults::
-lab_part clients clients compat:: compose discovery::
+# Each folder of tests/lab is a part. The parts before it take out the modules that run long or need another setup.
+tmpfs=false lab_part tutorial '' clients::docs::production_tutorial::
+tmpfs=false lab_part docs '' clients::docs::
+lab_part clients clients clients::
+
+lab_part control-plane-faults '' cluster::control_plane_faults::
+lab_part cluster '' cluster::
+
+tmpfs=false lab_part containers '' containers::
+
+tmpfs=false lab_part daemon '' daemon::
+
+lab_part gateway gateway gateway::
+
+lab_part ipv6 ipv6 network::ipv6::
+lab_part requests requests network::request_proxy::
+tmpfs=false lab_part network '' network::
+
+lab_part status-machines browser observability::status_faults::faults_of_machines
+lab_part status-services browser observability::status_faults::faults_of_services
+lab_part status-calm '' observability::status_faults::ordinary_operations
+lab_part observability 'browser clients' observability::
+
+lab_part budgets '' security::budgets::
+lab_part encryption '' security::encryption::
+tmpfs=false lab_part security '' security::
+
+lab_part services clients services::
+
 # `make test-soak` runs this test for an hour.
-part soak with SOAK_MINUTES=0 run_tests requests "$(lab_filter soak::)" --run-ignored all
-taken+=(soak::)
-tmpfs=false lab_part other-labs-a-m '' '[a-m]'
-tmpfs=false lab_part other-labs '' .
+part soak with SOAK_MINUTES=0 run_tests requests "$(lab_filter stacks::soak::)" --run-ignored all
+taken+=(stacks::soak::)
+lab_part stack-traffic '' stacks::shop_traffic::
+lab_part stacks clients stacks::
+
+tmpfs=false lab_part storage backup storage::
+
+lab_part canary-matrix clients updates::canary_matrix::
+lab_part updates clients updates::
+
+lab_part support '' support::
 
 # These parts repeat lab tests in another configuration, each test once.
-network=$(lab_filter {doctor,egress,encryption,ingress,interfaces,isolation,kept_addresses,node_dns,ports,vip,weights}::)
+network=$(lab_filter network::{egress,ingress,interfaces,isolation,kept_addresses,node_dns,ports,vip,weights}:: \
+    observability::doctor:: security::encryption::overlay_networks::)
 part on-docker docker_runtime
 part docker-classic-store current_docker classic
 part docker-containerd-store current_docker containerd
 part with-xdp with MESH_LAB_XDP=generic run_tests '' "$network" --run-ignored all
 part with-direct-replies with MESH_INGRESS_REPLY=direct run_tests '' "$network" --run-ignored all
 part with-encryption with MESH_LAB_ENCRYPTION=on run_tests '' \
-    "$(lab_filter {failover,ingress,lost_nodes,policy_bypass,vip,weights}::)" --run-ignored all
+    "$(lab_filter cluster::{failover,lost_nodes}:: network::{ingress,vip,weights}:: security::policy_bypass::)" \
+    --run-ignored all
 
-part upgrade-to-next upgrade upgrade::upgrade_to_next next
+part upgrade-to-next upgrade cluster::upgrade::upgrade_to_next next
 part upgrade-from-release upgrade_from_release
 part package debian_package package
 part fresh debian_package fresh

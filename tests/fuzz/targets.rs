@@ -3,7 +3,10 @@
 //! `make fuzz` runs the targets with libFuzzer, and `make test` replays the inputs in `corpus`. After fixing a crash,
 //! add its input to the target's directory there.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic is how a fuzz target reports a failure"
+)]
 
 mod route;
 
@@ -16,18 +19,18 @@ use mesh_api::decode::decode;
 use mesh_api::engine::filter::Filters;
 use mesh_archive::{Ownership, Root, Unpack};
 use mesh_compose::{Compose, LoadContext, SourceFile};
-use mesh_core::assignment::{AssignmentSet, AssignmentUpdate};
 use mesh_core::command::{JoinNode, create_network, create_service, join_node};
-use mesh_core::id::{ClusterId, NodeId, TaskId};
-use mesh_core::object::TaskStatus;
-use mesh_core::spec::Role;
 use mesh_core::store::{Store, Transaction};
 use mesh_core::testing::{Seeded, VirtualCluster, join_request};
-use mesh_core::time::Timestamp;
 use mesh_dns::server::{Action, Resolver, Transport};
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
 use mesh_encryption::framing::{Decoder, Encoder, FRAME_MAX, MTU_MIN, WIREGUARD_OVERHEAD};
 use mesh_identity::{CertificateAuthority, JoinToken, TrustBundle, UnlockKey};
+use mesh_model::assignment::{AssignmentSet, AssignmentUpdate};
+use mesh_model::id::{ClusterId, NodeId, TaskId};
+use mesh_model::object::TaskStatus;
+use mesh_model::spec::Role;
+use mesh_model::time::Timestamp;
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{AgentMessage, JoinRequest, agent_message};
 use prost::Message;
@@ -58,7 +61,12 @@ static STORE: LazyLock<Store> = LazyLock::new(|| VirtualCluster::new(2, 1).store
 /// Encodes and decodes `transaction` as Raft does, and applies it to a copy of the store. Panics if a step fails.
 fn commit(transaction: &Transaction) -> Store {
     let mut store = STORE.clone();
-    store.apply(store.index() + 1, &Transaction::from_bytes(&transaction.to_bytes()).unwrap()).unwrap();
+    store
+        .apply(
+            store.index() + 1,
+            &Transaction::from_bytes(&transaction.to_bytes()).unwrap(),
+        )
+        .unwrap();
     store
 }
 
@@ -96,13 +104,25 @@ fn backup(data: &[u8]) -> bool {
 }
 
 fn compose(data: &[u8]) -> bool {
-    let Ok(text) = str::from_utf8(data) else { return false };
-    let context = LoadContext { read: |_| Ok(b"A=1".into()), ..LoadContext::new("/stack") };
-    Compose::read(&[SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() }], &context, true)
-        .is_ok_and(|compose| {
-            drop(compose.to_yaml());
-            compose.stack("shop", &context).is_ok()
-        })
+    let Ok(text) = str::from_utf8(data) else {
+        return false;
+    };
+    let context = LoadContext {
+        read: |_| Ok(b"A=1".into()),
+        ..LoadContext::new("/stack")
+    };
+    Compose::read(
+        &[SourceFile {
+            name: "compose.yaml".to_owned(),
+            text: text.to_owned(),
+        }],
+        &context,
+        true,
+    )
+    .is_ok_and(|compose| {
+        drop(compose.to_yaml());
+        compose.stack("shop", &context).is_ok()
+    })
 }
 
 /// Treats the input as a DNS query from a task, over both UDP and TCP.
@@ -110,11 +130,31 @@ fn dns(data: &[u8]) -> bool {
     const TASK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
     static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| {
         let addresses = (2..200).map(|last| [10, 0, 1, last].into()).collect();
-        let names = vec![("web".to_owned(), NameTarget { kind: NameKind::Service, addresses })].into();
-        let zones = [(1, Zone { network: "app".to_owned(), names, ..Zone::default() })].into();
-        let clients = [(TASK, Client { zones: vec![1], ..Client::default() })].into();
+        let names = vec![("web".to_owned(), NameTarget::new(NameKind::Service, addresses))].into();
+        let zones = [(
+            1,
+            Zone {
+                network: "app".to_owned(),
+                names,
+                ..Zone::default()
+            },
+        )]
+        .into();
+        let clients = [(
+            TASK,
+            Client {
+                zones: vec![1],
+                ..Client::default()
+            },
+        )]
+        .into();
         let resolver = Resolver::default();
-        resolver.publish(&Table { version: 1, clients, zones, ..Table::default() });
+        resolver.publish(&Table {
+            version: 1,
+            clients,
+            zones,
+            ..Table::default()
+        });
         resolver
     });
     let has_records = |action| match action {
@@ -128,7 +168,10 @@ fn dns(data: &[u8]) -> bool {
 
 /// Treats the input as the archive of `image load`, the single layer of `image import`, and a registry's manifest.
 fn image(data: &[u8]) -> bool {
-    drop(mesh_image::ManifestChain::read(&[String::from_utf8_lossy(data).into_owned()], None));
+    drop(mesh_image::ManifestChain::read(
+        &[String::from_utf8_lossy(data).into_owned()],
+        None,
+    ));
     let dir = tempfile::tempdir().unwrap();
     let store = mesh_image::Store::open(dir.path()).unwrap();
     let is_loaded = store.load(data).is_ok();
@@ -176,7 +219,14 @@ fn tunnel(mut data: &[u8]) -> bool {
 /// Treats the input as the messages that nodes and managers exchange, and as the values inside those messages.
 fn rpc(data: &[u8]) -> bool {
     let join = |description| {
-        let joined = join_node(&STORE, JoinNode { description, ..join_request(9) }, NOW);
+        let joined = join_node(
+            &STORE,
+            JoinNode {
+                description,
+                ..join_request(9)
+            },
+            NOW,
+        );
         joined.map(|transaction| commit(&transaction)).is_ok()
     };
     let has_joined =
@@ -192,7 +242,10 @@ fn rpc(data: &[u8]) -> bool {
     if let Ok(update) = mesh_encoding::decode::<AssignmentUpdate>(data) {
         return AssignmentSet::default().apply_update(&mut 0, update).is_ok();
     }
-    has_joined || mesh_encoding::decode::<AssignmentSet>(data).map(|set| set.digest()).is_ok()
+    has_joined
+        || mesh_encoding::decode::<AssignmentSet>(data)
+            .map(|set| set.digest())
+            .is_ok()
 }
 
 /// Treats the input as a join token, an unlock key, a trust bundle and a certificate request.
@@ -200,10 +253,14 @@ fn token(data: &[u8]) -> bool {
     const CLUSTER: ClusterId = ClusterId::from_bits(1);
     static AUTHORITY: LazyLock<CertificateAuthority> =
         LazyLock::new(|| CertificateAuthority::create(CLUSTER, SystemTime::now()).unwrap());
-    let Ok(text) = str::from_utf8(data) else { return false };
+    let Ok(text) = str::from_utf8(data) else {
+        return false;
+    };
     drop((text.parse::<UnlockKey>(), TrustBundle::from_pem(text)));
     let subject = (NodeId::from_bits(1), Role::Worker, CLUSTER);
-    AUTHORITY.issue(text, subject, SystemTime::now(), Duration::from_hours(1)).is_ok()
+    AUTHORITY
+        .issue(text, subject, SystemTime::now(), Duration::from_hours(1))
+        .is_ok()
         || text.parse::<JoinToken>().is_ok()
 }
 
@@ -212,10 +269,24 @@ fn token(data: &[u8]) -> bool {
 fn volume(data: &[u8]) -> bool {
     let copied = tempfile::tempdir().unwrap();
     let root = &Root::open(copied.path()).unwrap();
-    drop(Unpack { root, directory: "/".as_ref(), name: None, ownership: Ownership::Archive }.run(data));
+    drop(
+        Unpack {
+            root,
+            directory: "/".as_ref(),
+            name: None,
+            ownership: Ownership::Archive,
+        }
+        .run(data),
+    );
     let dir = tempfile::tempdir().unwrap();
     let digests = mesh_archive::volume::Digests::default;
-    drop(mesh_archive::volume::write_changes(dir.path(), (&digests(), None), data, io::sink(), drop));
+    drop(mesh_archive::volume::write_changes(
+        dir.path(),
+        (&digests(), None),
+        data,
+        io::sink(),
+        drop,
+    ));
     mesh_archive::volume::apply_changes(dir.path(), &digests(), data).is_ok()
         || mesh_archive::volume::read_tar(dir.path(), data).is_ok()
 }

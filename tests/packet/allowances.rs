@@ -48,17 +48,26 @@ fn published() -> World {
 
 #[test]
 fn client_flood_evicts_no_flow_of_other_clients() {
-    for (flood, to) in
-        [(syn as fn(&str, &str) -> Packet, PUBLISHED), (udp, PUBLISHED), (udp, "192.0.2.11:8081")]
-    {
+    for (flood, to) in [
+        (syn as fn(&str, &str) -> Packet, PUBLISHED),
+        (udp, PUBLISHED),
+        (udp, "192.0.2.11:8081"),
+    ] {
         let mut world = published();
         world.uplink(&syn(BYSTANDER, PUBLISHED)).redirected();
         world.uplink(&udp(BYSTANDER, PUBLISHED)).redirected();
         world.flood((0..4 * REQUESTS_CAPACITY).map(|port| (UPLINK, flood(&greedy(port), to))));
-        world.task(BOB_IF, &udp(BOB_PORT, BYSTANDER)).leaves_by(UPLINK, udp(PUBLISHED, BYSTANDER));
+        world
+            .task(BOB_IF, &udp(BOB_PORT, BYSTANDER))
+            .leaves_by(UPLINK, udp(PUBLISHED, BYSTANDER));
         let answer = |from| tcp(from, BYSTANDER, SYN | ACK);
-        world.task(BOB_IF, &answer(BOB_PORT)).leaves_by(UPLINK, answer(PUBLISHED));
-        assert!(world.flows().0 > REQUESTS_CAPACITY as usize / 2, "one client should get most of the map");
+        world
+            .task(BOB_IF, &answer(BOB_PORT))
+            .leaves_by(UPLINK, answer(PUBLISHED));
+        assert!(
+            world.flows().0 > REQUESTS_CAPACITY as usize / 2,
+            "one client should get most of the map"
+        );
         assert_eq!(limited(&mut world, Table::Requests), [client(GREEDY)]);
         world.uplink(&syn(&greedy(60_000), PUBLISHED)).bytes_to(BOB_IF);
     }
@@ -75,9 +84,14 @@ fn task_flood_evicts_no_flow_of_other_tasks() {
     for port in ports() {
         world.tunnel(BLUE, PEER, &udp(&format!("10.0.1.20:{port}"), "10.0.1.11:81"));
     }
-    world.task(ANN_IF, &udp("10.0.1.10:53", client)).reaches_task(BOB_IF, udp(vip, client));
+    world
+        .task(ANN_IF, &udp("10.0.1.10:53", client))
+        .reaches_task(BOB_IF, udp(vip, client));
     let named = limited(&mut world, Table::Opening);
-    assert!(named.len() == 2 && !named.contains(&Owner::task(BOB)), "{named:?}");
+    assert!(
+        named.len() == 2 && !named.contains(&Owner::task(BOB)),
+        "{named:?}"
+    );
 }
 
 #[test]
@@ -99,9 +113,16 @@ fn completed_handshakes_use_no_allowance() {
     world.uplink(&udp(&greedy(0), PUBLISHED)).redirected();
     let handshake = |from: String| {
         let third = tcp(&from, PUBLISHED, ACK).seq(1001, 1001);
-        [(UPLINK, syn(&from, PUBLISHED)), (BOB_IF, tcp(BOB_PORT, &from, SYN | ACK)), (UPLINK, third)]
+        [
+            (UPLINK, syn(&from, PUBLISHED)),
+            (BOB_IF, tcp(BOB_PORT, &from, SYN | ACK)),
+            (UPLINK, third),
+        ]
     };
-    let bucket = AllowanceKey { owner: client(GREEDY), table: Table::Requests as u32 };
+    let bucket = AllowanceKey {
+        owner: client(GREEDY),
+        table: Table::Requests as u32,
+    };
     let before: Allowance = world.get(map::ALLOWANCES, &bucket).unwrap();
     world.flood((0..REQUESTS_CAPACITY).map(greedy).flat_map(handshake));
     assert_eq!(world.get(map::ALLOWANCES, &bucket), Some(before));
@@ -115,7 +136,10 @@ fn busy_client_keeps_its_active_udp_flows() {
     world.flood(active().chain(active()).flat_map(exchange));
     world.flood((10_000..20_000).map(greedy).flat_map(exchange));
     for from in active() {
-        assert!(world.flow(&request_key(&from, PUBLISHED, UDP)).is_some(), "{from}");
+        assert!(
+            world.flow(&request_key(&from, PUBLISHED, UDP)).is_some(),
+            "{from}"
+        );
         assert!(world.flow(&key(BLUE, BOB_PORT, &from, UDP)).is_some(), "{from}");
     }
 }
@@ -130,7 +154,11 @@ fn client_cannot_fill_map_slowly_with_refreshed_flows() {
         world.flood(ports.map(|port| (UPLINK, udp(&greedy(port), "192.0.2.11:8081"))));
         world.age(15);
     }
-    assert!(world.flows().0 <= REQUESTS_CAPACITY as usize * 3 / 4, "{:?}", world.flows());
+    assert!(
+        world.flows().0 <= REQUESTS_CAPACITY as usize * 3 / 4,
+        "{:?}",
+        world.flows()
+    );
 }
 
 #[test]
@@ -138,7 +166,11 @@ fn fragment_flood_loses_no_packet_of_other_tasks() {
     let mut world = World::new();
     let [first, last] = udp("10.0.1.10:4000", BOB_PORT).payload(&[0; 100]).fragments(64);
     world.frame(program::TASK_EGRESS, ANN_IF, &first).bytes_to(BOB_IF);
-    let head = |id| Packet { id, fragment: 0x2000, ..udp("10.0.1.11:1", "10.0.1.10:1") };
+    let head = |id| Packet {
+        id,
+        fragment: 0x2000,
+        ..udp("10.0.1.11:1", "10.0.1.10:1")
+    };
     world.flood((0..4 * FRAGMENTS_LEN).map(|id| (CID_IF, head(id.try_into().unwrap()))));
     world.frame(program::TASK_EGRESS, ANN_IF, &last).bytes_to(BOB_IF);
     assert_eq!(limited(&mut world, Table::Fragments), [Owner::task(CID)]);
@@ -151,11 +183,17 @@ fn early_fragment_flood_leaves_queue_space_for_others() {
         let mut ring: RingBuf<_> = world.map(map::EARLY_FRAGMENTS);
         std::iter::from_fn(|| ring.next().map(|record| record.len())).last()
     };
-    let tail = |from, bytes: &[u8]| Packet { fragment: 100, ..udp(from, "10.0.1.20:1").payload(bytes) };
+    let tail = |from, bytes: &[u8]| Packet {
+        fragment: 100,
+        ..udp(from, "10.0.1.20:1").payload(bytes)
+    };
     drain(&mut world);
     world.flood((0..1000).map(|_| (BOB_IF, tail("10.0.1.11:1", &[0; 1000]))));
     world.flood([(ANN_IF, tail("10.0.1.10:1", &[]))].into_iter());
-    assert!(drain(&mut world).unwrap() < 1000, "the last record should be the small fragment");
+    assert!(
+        drain(&mut world).unwrap() < 1000,
+        "the last record should be the small fragment"
+    );
     assert_eq!(limited(&mut world, Table::EarlyFragments), [Owner::task(BOB)]);
 }
 
@@ -164,7 +202,9 @@ fn ping_sweep_denies_no_reply_to_other_tasks() {
     let mut world = World::new();
     world.guard(BOB, &policy_of(1, "db", &[(Label::Allow, "app")]));
     world.set_service(ANN, "scanner", 2);
-    world.task(BOB_IF, &ping("10.0.1.11", "10.0.1.10")).bytes_to(ANN_IF);
+    world
+        .task(BOB_IF, &ping("10.0.1.11", "10.0.1.10"))
+        .bytes_to(ANN_IF);
     let targets = (100..100 + 4 * PINGS_LEN).map(|id| (id, Ipv4Addr::from_bits(0x0a00_0200 + id)));
     for (id, address) in targets.clone() {
         world.endpoint(Endpoint {
@@ -176,7 +216,9 @@ fn ping_sweep_denies_no_reply_to_other_tasks() {
         });
     }
     world.flood(targets.map(|(_, address)| (ANN_IF, ping("10.0.1.10", &address.to_string()))));
-    world.task(ANN_IF, &pong("10.0.1.10", "10.0.1.11")).bytes_to(BOB_IF);
+    world
+        .task(ANN_IF, &pong("10.0.1.10", "10.0.1.11"))
+        .bytes_to(BOB_IF);
     assert_eq!(limited(&mut world, Table::Pings), [Owner::task(ANN)]);
 }
 
@@ -184,7 +226,11 @@ fn ping_sweep_denies_no_reply_to_other_tasks() {
 fn ack_flood_leaves_backend_searches_to_other_clients() {
     let mut world = crate::owners::world(0);
     world.publish(8081, 80, TCP, &[BOB, RIA]);
-    world.change_ports(|port| Frontend { count: 1, owners: 1, ..port });
+    world.change_ports(|port| Frontend {
+        count: 1,
+        owners: 1,
+        ..port
+    });
     let segments = |to| (0..40_000).map(move |port| (UPLINK, tcp(&greedy(port), to, ACK)));
     world.flood(segments(PUBLISHED).chain(segments("192.0.2.11:8081")));
     let [.., vni, node] = world.uplink(&tcp(BYSTANDER, PUBLISHED, ACK)).redirected();
@@ -196,7 +242,10 @@ fn ack_flood_leaves_backend_searches_to_other_clients() {
 #[test]
 fn client_has_one_affinity_entry_for_each_frontend() {
     let mut world = published();
-    world.change_ports(|port| Frontend { flags: port.flags | AFFINITY, ..port });
+    world.change_ports(|port| Frontend {
+        flags: port.flags | AFFINITY,
+        ..port
+    });
     world.uplink(&syn(BYSTANDER, PUBLISHED)).redirected();
     world.flood((0..20_000).map(|port| (UPLINK, syn(&greedy(port), PUBLISHED))));
     assert_eq!(world.all::<AffinityKey, Affinity>(map::AFFINITIES).len(), 2);

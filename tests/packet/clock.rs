@@ -45,12 +45,16 @@ impl Clock {
     }
 
     pub fn advance(&mut self, duration: Duration) {
-        self.0.set(0, self.now() + u64::try_from(duration.as_nanos()).unwrap(), 0).unwrap();
+        self.0
+            .set(0, self.now() + u64::try_from(duration.as_nanos()).unwrap(), 0)
+            .unwrap();
     }
 
     /// Advances the clock past every timeout of the earlier tests, and aligns it with the start of a cache period.
     pub fn start_test(&mut self) {
-        self.0.set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0).unwrap();
+        self.0
+            .set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0)
+            .unwrap();
     }
 
     pub fn now(&self) -> u64 {
@@ -62,7 +66,9 @@ impl Clock {
     pub fn load_program<'a>(&self, elf: &[u8], name: &str, maps: impl Fn(&str) -> &'a Map) -> OwnedFd {
         let mut object = Object::parse(elf).unwrap();
         object.programs.retain(|other, _| other == name);
-        object.fixup_and_sanitize_btf(aya::features().btf().unwrap()).unwrap();
+        object
+            .fixup_and_sanitize_btf(aya::features().btf().unwrap())
+            .unwrap();
         link(&mut object, maps);
         let mut btf = object.btf.take().unwrap();
         let type_id = declare_function(&mut btf);
@@ -79,7 +85,10 @@ impl Clock {
             for (at, instruction) in code.iter_mut().enumerate().filter(|(_, it)| **it == call) {
                 *instruction = insn(0x85, 0, 1, 0, (start - at - 1).try_into().unwrap()); // call code[start]
             }
-            functions.push(bpf_func_info { insn_off: start.try_into().unwrap(), type_id });
+            functions.push(bpf_func_info {
+                insn_off: start.try_into().unwrap(),
+                type_id,
+            });
             code.extend([
                 insn(0x18, 0, 2, 0, self.0.map().fd().as_fd().as_raw_fd()), // r0 = address of the map's value
                 0,
@@ -107,7 +116,9 @@ fn link<'a>(object: &mut Object, maps: impl Fn(&str) -> &'a Map) {
     };
     let sections = object.functions.keys().map(|(section, _)| *section).collect();
     let definitions = std::mem::take(&mut object.maps);
-    let maps = definitions.iter().map(|(name, definition)| (name.as_str(), fd(name), definition));
+    let maps = definitions
+        .iter()
+        .map(|(name, definition)| (name.as_str(), fd(name), definition));
     object.relocate_maps(maps, &sections).unwrap();
     object.relocate_calls(&sections).unwrap();
 }

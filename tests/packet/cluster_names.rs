@@ -27,12 +27,16 @@ const A: u16 = 1;
 const AAAA: u16 = 28;
 
 fn zone(network: &str, names: &[(&str, NameKind, &[&str])]) -> Zone {
-    let target = |kind, list: &[&str]| NameTarget {
-        kind,
-        addresses: list.iter().map(|text| text.parse().unwrap()).collect(),
-    };
-    let names = names.iter().map(|(name, kind, list)| ((*name).to_owned(), target(*kind, list)));
-    Zone { network: network.to_owned(), names: names.collect(), ..Zone::default() }
+    let target =
+        |kind, list: &[&str]| NameTarget::new(kind, list.iter().map(|text| text.parse().unwrap()).collect());
+    let names = names
+        .iter()
+        .map(|(name, kind, list)| ((*name).to_owned(), target(*kind, list)));
+    Zone {
+        network: network.to_owned(),
+        names: names.collect(),
+        ..Zone::default()
+    }
 }
 
 /// Returns the DNS records of two test networks, `Blue` and `red`. The task `ANN` is attached to both networks, and the
@@ -50,17 +54,32 @@ fn table() -> Table {
         ("idle", Service, &[]),
         ("six", Service, &["fd00::1", "10.0.1.9"]),
     ];
-    let red =
-        [("web", Service, &["10.0.1.7"][..]), ("db", Service, &["10.0.1.8"]), ("api", Task, &["10.0.1.9"])];
+    let red = [
+        ("web", Service, &["10.0.1.7"][..]),
+        ("db", Service, &["10.0.1.8"]),
+        ("api", Task, &["10.0.1.9"]),
+    ];
     let mut zones = BTreeMap::from([(BLUE, zone("Blue", &blue)), (RED, zone("red", &red))]);
     let many = |count| (0..count).map(|last| IpAddr::from([10, 0, 2, last])).collect();
     for (name, count) in [("most", 24), ("more", 25)] {
-        let target = NameTarget { kind: Service, addresses: many(count) };
-        zones.get_mut(&BLUE).unwrap().names.insert(name.to_owned(), target);
+        let target = NameTarget::new(Service, many(count));
+        zones
+            .get_mut(&BLUE)
+            .unwrap()
+            .names
+            .insert(name.to_owned(), target);
     }
-    let longest = NameTarget { kind: Service, addresses: many(24) };
-    zones.get_mut(&RED).unwrap().names.insert(format!("{}.{}", "a".repeat(63), "b".repeat(23)), longest);
-    let client = |zones: &[u32]| Client { zones: zones.to_vec(), internal: true, ..Client::default() };
+    let longest = NameTarget::new(Service, many(24));
+    zones
+        .get_mut(&RED)
+        .unwrap()
+        .names
+        .insert(format!("{}.{}", "a".repeat(63), "b".repeat(23)), longest);
+    let client = |zones: &[u32]| Client {
+        zones: zones.to_vec(),
+        internal: true,
+        ..Client::default()
+    };
     Table {
         version: 1,
         clients: BTreeMap::from([
@@ -94,10 +113,14 @@ struct Both {
 
 impl Both {
     fn new() -> Self {
+        Self::with(&table())
+    }
+
+    fn with(table: &Table) -> Self {
         let mut world = World::new();
-        let (table, server) = (table(), Resolver::default());
-        world.names(&table);
-        assert_eq!(server.publish(&table), []);
+        let server = Resolver::default();
+        world.names(table);
+        assert_eq!(server.publish(table), []);
         Self { world, server }
     }
 
@@ -127,16 +150,24 @@ impl Both {
         // differently, so `in_order` sorts them before the comparison. The UDP checksums still match, because
         // reordering records of even length does not change the checksum.
         let expected = with_task_mac(interface, udp(SERVER, task).payload(&expected).bytes(), RECEIVER);
-        assert_eq!(in_order(answered, message), in_order(expected, message), "{message:02x?}");
+        assert_eq!(
+            in_order(answered, message),
+            in_order(expected, message),
+            "{message:02x?}"
+        );
         true
     }
 }
 
 /// Returns the Ethernet frame of a DNS response with its address records sorted, so that two responses can be compared.
 fn in_order(mut frame: Vec<u8>, question: &[u8]) -> Vec<u8> {
-    let Some(count) = frame.get(49).copied() else { return frame };
+    let Some(count) = frame.get(49).copied() else {
+        return frame;
+    };
     let end = 42 + 12 + question[12..].iter().position(|byte| *byte == 0).unwrap_or(0) + 5;
-    let Some(records) = frame.get_mut(end..end + usize::from(count) * 16) else { return frame };
+    let Some(records) = frame.get_mut(end..end + usize::from(count) * 16) else {
+        return frame;
+    };
     let mut sorted: Vec<_> = records.chunks(16).map(<[u8]>::to_vec).collect();
     sorted.sort();
     records.copy_from_slice(&sorted.concat());
@@ -156,13 +187,24 @@ struct Question {
 
 impl Question {
     fn new(name: &str, kind: u16) -> Self {
-        Self { flags: [1, 0], name: name.to_owned(), kind, class: 1, counts: [1, 0, 0, 0], rest: Vec::new() }
+        Self {
+            flags: [1, 0],
+            name: name.to_owned(),
+            kind,
+            class: 1,
+            counts: [1, 0, 0, 0],
+            rest: Vec::new(),
+        }
     }
 
     fn opt(self, size: u16, flags: u8) -> Self {
         let [high, low] = size.to_be_bytes();
         let rest = vec![0, 0, 41, high, low, 0, 0, flags, 0, 0, 0];
-        Self { counts: [1, 0, 0, 1], rest, ..self }
+        Self {
+            counts: [1, 0, 0, 1],
+            rest,
+            ..self
+        }
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -182,7 +224,68 @@ impl Question {
 /// Returns `name` with every second character in upper case.
 fn mixed_case(name: &str) -> String {
     let each = name.char_indices();
-    each.map(|(at, letter)| if at % 2 == 0 { letter.to_ascii_uppercase() } else { letter }).collect()
+    each.map(|(at, letter)| {
+        if at % 2 == 0 {
+            letter.to_ascii_uppercase()
+        } else {
+            letter
+        }
+    })
+    .collect()
+}
+
+#[test]
+fn name_means_the_own_stack_first() {
+    let alias = |lasts: &[u8]| {
+        NameTarget::new(
+            NameKind::Alias,
+            lasts.iter().map(|last| IpAddr::from([10, 0, 1, *last])).collect(),
+        )
+    };
+    let owned = |owners: &[(&str, u8)]| NameTarget {
+        stacks: owners
+            .iter()
+            .map(|(stack, last)| ((*stack).to_owned(), alias(&[*last])))
+            .collect(),
+        ..alias(&owners.iter().map(|(_, last)| *last).collect::<Vec<_>>())
+    };
+    let mut table = table();
+    for (zone, name, owners) in [
+        (BLUE, "redis", &[("blog", 1), ("shop", 2)][..]),
+        (BLUE, "mail", &[("blog", 3)]),
+        (RED, "mail", &[("shop", 4)]),
+        (RED, "web", &[("shop", 5)]),
+    ] {
+        table
+            .zones
+            .get_mut(&zone)
+            .unwrap()
+            .names
+            .insert(name.to_owned(), owned(owners));
+    }
+    for (stack, expected) in [
+        ("shop", [&[2][..], &[4], &[5]]),
+        ("blog", [&[1], &[3], &[100]]),
+        ("wiki", [&[1, 2], &[3], &[100]]),
+        ("", [&[1, 2], &[3], &[100]]),
+    ] {
+        table
+            .clients
+            .values_mut()
+            .for_each(|client| stack.clone_into(&mut client.stack));
+        let mut both = Both::with(&table);
+        for (name, expected) in ["redis", "mail", "web"].into_iter().zip(expected) {
+            let question = Question::new(name, A).bytes();
+            assert!(both.ask(ANN, &question), "{name} in {stack}");
+            let answer = both.server_answer(ANN, &question).unwrap();
+            let mut lasts: Vec<_> = answer[question.len()..]
+                .chunks(16)
+                .map(|record| record[15])
+                .collect();
+            lasts.sort_unstable();
+            assert_eq!(lasts, expected, "{name} in {stack}");
+        }
+    }
 }
 
 #[test]
@@ -244,7 +347,10 @@ fn dns_query_is_answered_in_ebpf_only_if_its_format_is_supported() {
         change(&mut question);
         question
     };
-    let flags = |high, low| Question { flags: [high, low], ..plain.clone() };
+    let flags = |high, low| Question {
+        flags: [high, low],
+        ..plain.clone()
+    };
     let rows = [
         (plain.clone(), true),
         // The eBPF program still answers a query if the RD flag is clear or if the AD or CD flag is set. It also
@@ -266,10 +372,19 @@ fn dns_query_is_answered_in_ebpf_only_if_its_format_is_supported() {
         // unusual if it has an extended RCODE, a non-zero version, options, a non-root name or the wrong type.
         (with(&|question| question.rest[5] = 1), false),
         (with(&|question| question.rest[6] = 1), false),
-        (with(&|question| question.rest = [&question.rest[..9], &[0, 4, 0, 3, 0, 0]].concat()), false),
-        (with(&|question| question.rest = [&[1, b'x'], &question.rest[..]].concat()), false),
+        (
+            with(&|question| question.rest = [&question.rest[..9], &[0, 4, 0, 3, 0, 0]].concat()),
+            false,
+        ),
+        (
+            with(&|question| question.rest = [&[1, b'x'], &question.rest[..]].concat()),
+            false,
+        ),
         (with(&|question| question.rest[2] = 250), false),
-        (with(&|question| (question.counts, question.rest) = ([1, 0, 0, 2], question.rest.repeat(2))), false),
+        (
+            with(&|question| (question.counts, question.rest) = ([1, 0, 0, 2], question.rest.repeat(2))),
+            false,
+        ),
         // The eBPF program forwards a query to the DNS server if the query has answer records, authority records or
         // trailing bytes. The same applies if the number of questions is not 1.
         (with(&|question| question.counts = [1, 1, 0, 0]), false),
@@ -283,8 +398,20 @@ fn dns_query_is_answered_in_ebpf_only_if_its_format_is_supported() {
         (Question::new("web", 255), false),
         (Question::new("web", 16), false),
         (Question::new("web", 257), false),
-        (Question { class: 3, ..plain.clone() }, false),
-        (Question { class: 0x8001, ..plain.clone() }, false),
+        (
+            Question {
+                class: 3,
+                ..plain.clone()
+            },
+            false,
+        ),
+        (
+            Question {
+                class: 0x8001,
+                ..plain.clone()
+            },
+            false,
+        ),
     ];
     for (question, in_ebpf) in rows {
         let bytes = question.bytes();
@@ -295,7 +422,14 @@ fn dns_query_is_answered_in_ebpf_only_if_its_format_is_supported() {
     let pointer = [&plain.bytes()[..16], &[0xc0, 12, 0, 1, 0, 1]].concat();
     let zeroes = [&plain.bytes()[..16], &[0, 0, 0, 1, 0, 1]].concat();
     let none = [&plain.bytes()[..12], &[0, 0, 1, 0, 1]].concat();
-    for bytes in [pointer, zeroes, none, plain.bytes()[..12].to_vec(), vec![], vec![0; 11]] {
+    for bytes in [
+        pointer,
+        zeroes,
+        none,
+        plain.bytes()[..12].to_vec(),
+        vec![],
+        vec![0; 11],
+    ] {
         assert!(!both.ask(ANN, &bytes), "{bytes:02x?}");
     }
 }
@@ -316,11 +450,24 @@ impl Random {
 fn ebpf_answers_to_fuzzed_queries_are_identical_to_those_of_dns_server() {
     let mut both = Both::new();
     let mut random = Random(0x5eed);
-    let names = ["web", "WEB.blue", "tasks.web", "db", "api.red", "most", "idle", "nosuch"];
+    let names = [
+        "web",
+        "WEB.blue",
+        "tasks.web",
+        "db",
+        "api.red",
+        "most",
+        "idle",
+        "nosuch",
+    ];
     let mut answered = 0;
     for round in 0..3_000 {
         let question = Question::new(names[random.below(names.len())], [A, AAAA][round % 2]);
-        let question = if random.below(2) == 0 { question } else { question.opt(1232, 0) };
+        let question = if random.below(2) == 0 {
+            question
+        } else {
+            question.opt(1232, 0)
+        };
         let mut bytes = question.bytes();
         for _ in 0..random.below(3) {
             let at = random.below(bytes.len());
@@ -354,7 +501,11 @@ fn dns_responses_rotate_address_order() {
 #[test]
 fn ebpf_resolves_service_names_without_dns_server() {
     let mut both = Both::new();
-    let config = NodeConfig { data_path_addr: ip(NODE), vxlan_ifindex: VXLAN, ..NodeConfig::default() };
+    let config = NodeConfig {
+        data_path_addr: ip(NODE),
+        vxlan_ifindex: VXLAN,
+        ..NodeConfig::default()
+    };
     both.world.set_config(config);
     assert!(both.ask(ANN, &Question::new("web", A).bytes()));
 }
@@ -369,9 +520,13 @@ fn query_is_passed_to_dns_server_if_tcp_or_fragmented_or_without_checksum() {
     both.world.task(ANN_IF, &query).reaches_task(DNS_IF, passed);
     let (query, passed) = to_server(udp);
     let (query, passed) = (query.payload(&question), passed.payload(&question));
-    both.world.task(ANN_IF, &query.clone().no_checksum()).reaches_task(DNS_IF, passed.clone().no_checksum());
+    both.world
+        .task(ANN_IF, &query.clone().no_checksum())
+        .reaches_task(DNS_IF, passed.clone().no_checksum());
     for (fragment, passed) in query.fragments(16).iter().zip(&passed.fragments(16)) {
-        both.world.frame(program::TASK_EGRESS, ANN_IF, fragment).reaches_task(DNS_IF, &passed[..]);
+        both.world
+            .frame(program::TASK_EGRESS, ANN_IF, fragment)
+            .reaches_task(DNS_IF, &passed[..]);
     }
 }
 

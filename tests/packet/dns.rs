@@ -21,8 +21,12 @@ fn from_server<'a>(world: &'a mut World, packet: &Packet) -> Outcome<'a> {
 #[test]
 fn task_query_reaches_dns_server_after_snat() {
     let mut world = World::new();
-    world.task(ANN_IF, &udp(ANN_PORT, SERVER)).reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER));
-    world.task(ANN_IF, &syn(ANN_PORT, SERVER)).reaches_task(DNS_IF, syn(CLIENT_PORT, SERVER));
+    world
+        .task(ANN_IF, &udp(ANN_PORT, SERVER))
+        .reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, SERVER))
+        .reaches_task(DNS_IF, syn(CLIENT_PORT, SERVER));
     world.counted(Path::DnsQuestion, 2);
 }
 
@@ -32,9 +36,15 @@ fn dns_flood_uses_up_only_the_budget_of_its_task() {
     for (payload, cost) in [(&[0; 30][..], 1), (&[0; 600][..], 2)] {
         for _ in 0..QUERY_BURST / cost {
             let sent = udp(ANN_PORT, SERVER).payload(payload);
-            world.task(ANN_IF, &sent).reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER).payload(payload));
+            world
+                .task(ANN_IF, &sent)
+                .reaches_task(DNS_IF, udp(CLIENT_PORT, SERVER).payload(payload));
         }
-        for sent in [udp(ANN_PORT, SERVER), udp(ANN_PORT, "127.0.0.11:53"), syn(ANN_PORT, SERVER)] {
+        for sent in [
+            udp(ANN_PORT, SERVER),
+            udp(ANN_PORT, "127.0.0.11:53"),
+            syn(ANN_PORT, SERVER),
+        ] {
             world.task(ANN_IF, &sent).dropped(DropReason::DnsLimited);
         }
         world
@@ -59,10 +69,14 @@ fn fragmented_dns_response_reaches_task() {
     let sent = udp(SERVER, CLIENT_PORT).payload(&[5; 1800]).fragments(1400);
     let expected = udp(SERVER, ANN_PORT).payload(&[5; 1800]).fragments(1400);
     for (frame, expected) in sent.iter().zip(&expected) {
-        world.frame(program::DNS_REPLY, DNS_IF, frame).reaches_task(ANN_IF, &expected[..]);
+        world
+            .frame(program::DNS_REPLY, DNS_IF, frame)
+            .reaches_task(ANN_IF, &expected[..]);
     }
     let [_, later] = udp(SERVER, "198.18.0.9:1").payload(&[5; 1800]).fragments(1400);
-    world.frame(program::DNS_REPLY, DNS_IF, &later).dropped(DropReason::FragmentUnknown);
+    world
+        .frame(program::DNS_REPLY, DNS_IF, &later)
+        .dropped(DropReason::FragmentUnknown);
 }
 
 #[test]
@@ -77,29 +91,50 @@ fn icmp_port_unreachable_error_from_dns_server_is_delivered_to_task() {
 fn non_dns_traffic_to_dns_address_is_rejected() {
     let mut world = World::new();
     let sent = syn(ANN_PORT, "169.254.53.53:80").seq(41, 0);
-    let reset = tcp("169.254.53.53:80", ANN_PORT, RST | ACK).no_payload().seq(0, 42).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::DnsRefused, ANN_IF, reset);
+    let reset = tcp("169.254.53.53:80", ANN_PORT, RST | ACK)
+        .no_payload()
+        .seq(0, 42)
+        .generated();
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::DnsRefused, ANN_IF, reset);
     let sent = ping("10.0.1.10", "169.254.53.53");
-    let icmp = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent).generated().smac(sent.dmac);
-    world.task(ANN_IF, &sent).rejected(DropReason::DnsRefused, ANN_IF, icmp);
+    let icmp = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::DnsRefused, ANN_IF, icmp);
 }
 
 #[test]
 fn query_is_rejected_if_task_has_no_dns_configured() {
     let mut world = World::new();
     let sent = udp("10.0.1.11:40000", SERVER);
-    let icmp = error(GATEWAY, "10.0.1.11", 3, 3, 0, &sent).generated().smac(sent.dmac);
-    world.task(BOB_IF, &sent).rejected(DropReason::DnsRefused, BOB_IF, icmp);
+    let icmp = error(GATEWAY, "10.0.1.11", 3, 3, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(BOB_IF, &sent)
+        .rejected(DropReason::DnsRefused, BOB_IF, icmp);
 }
 
 #[test]
 fn query_is_rejected_if_node_has_no_dns_server() {
     let mut world = World::new();
-    let config = NodeConfig { data_path_addr: ip(NODE), vxlan_ifindex: VXLAN, ..NodeConfig::default() };
+    let config = NodeConfig {
+        data_path_addr: ip(NODE),
+        vxlan_ifindex: VXLAN,
+        ..NodeConfig::default()
+    };
     world.set_config(config);
     let sent = udp(ANN_PORT, SERVER);
-    let icmp = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent).generated().smac(sent.dmac);
-    world.task(ANN_IF, &sent).rejected(DropReason::DnsRefused, ANN_IF, icmp);
+    let icmp = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::DnsRefused, ANN_IF, icmp);
 }
 
 #[test]
@@ -117,7 +152,9 @@ fn non_dns_traffic_from_dns_server_namespace_is_dropped() {
     from_server(&mut world, &udp(SERVER, CLIENT_PORT).ip_options()).dropped(DropReason::IpOptions);
     let mut frame = udp(SERVER, CLIENT_PORT).payload(&[0; 40]).bytes();
     frame[12..14].copy_from_slice(&[0x86, 0xdd]);
-    world.frame(program::DNS_REPLY, DNS_IF, &frame).dropped(DropReason::DnsForeign);
+    world
+        .frame(program::DNS_REPLY, DNS_IF, &frame)
+        .dropped(DropReason::DnsForeign);
 }
 
 #[test]
@@ -131,5 +168,7 @@ fn arp_request_from_dns_server_is_answered_only_for_dns_client_addresses() {
             .reaches_task(DNS_IF, answer);
     }
     let out_of_range = arp(own, "169.254.53.53", "198.20.0.1");
-    world.frame(program::DNS_REPLY, DNS_IF, &out_of_range).dropped(DropReason::ArpUnanswered);
+    world
+        .frame(program::DNS_REPLY, DNS_IF, &out_of_range)
+        .dropped(DropReason::ArpUnanswered);
 }

@@ -43,7 +43,9 @@ impl World {
         self.interface(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0", EGRESS);
         self.interface(CID_IF, RED, "10.0.1.11", "198.18.0.2", EGRESS);
         self.set_egress_source(NODE);
-        self.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
+        self.map::<Array<_, u32>>(map::HOST_DEVICE)
+            .set(0, HOST_IF, 0)
+            .unwrap();
     }
 
     fn set_egress_source(&mut self, source: &str) {
@@ -62,16 +64,27 @@ fn open() -> World {
 fn egress_connection_uses_node_address_and_gets_replies() {
     let mut world = open();
     let outside = mapped(NODE, ANN, 40000);
-    world.task(ANN_IF, &syn(ANN_PORT, FAR)).leaves_by(UPLINK, syn(&outside, FAR));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, FAR))
+        .leaves_by(UPLINK, syn(&outside, FAR));
     let reply = tcp(FAR, &outside, SYN | ACK);
-    world.uplink(&reply).reaches_task(ANN_IF, tcp(FAR, ANN_PORT, SYN | ACK));
-    world.task(ANN_IF, &tcp(ANN_PORT, FAR, ACK)).leaves_by(UPLINK, tcp(&outside, FAR, ACK));
+    world
+        .uplink(&reply)
+        .reaches_task(ANN_IF, tcp(FAR, ANN_PORT, SYN | ACK));
+    world
+        .task(ANN_IF, &tcp(ANN_PORT, FAR, ACK))
+        .leaves_by(UPLINK, tcp(&outside, FAR, ACK));
     assert_eq!(world.flows(), (0, 2), "the flow should be established");
-    world.uplink(&tcp(FAR, &outside, ACK)).reaches_task(ANN_IF, tcp(FAR, ANN_PORT, ACK));
+    world
+        .uplink(&tcp(FAR, &outside, ACK))
+        .reaches_task(ANN_IF, tcp(FAR, ANN_PORT, ACK));
     world.counted(Path::EgressOut, 2);
     world.counted(Path::EgressIn, 2);
     let flow: Flow = world.get(map::FLOWS, &key(BLUE, ANN_PORT, FAR, TCP)).unwrap();
-    assert_eq!((flow.kind, flow.backend, flow.partner_vni), (Kind::Egress as u8, ANN, INGRESS_VNI));
+    assert_eq!(
+        (flow.kind, flow.backend, flow.partner_vni),
+        (Kind::Egress as u8, ANN, INGRESS_VNI)
+    );
 }
 
 #[test]
@@ -89,7 +102,9 @@ fn tasks_with_same_address_and_port_get_distinct_nat_ports() {
     assert_ne!(ports[0].2, ports[1].2);
     for (interface, _, port) in ports {
         let reply = udp("9.9.9.9:53", &format!("{NODE}:{port}"));
-        world.uplink(&reply).reaches_task(interface, udp("9.9.9.9:53", from));
+        world
+            .uplink(&reply)
+            .reaches_task(interface, udp("9.9.9.9:53", from));
     }
 }
 
@@ -99,9 +114,13 @@ fn egress_ping_identifier_is_translated() {
     let outside = node_port(ANN, 7);
     for _ in 0..2 {
         let sent = ping(NODE, "9.9.9.9").identifier(outside);
-        world.task(ANN_IF, &ping("10.0.1.10", "9.9.9.9")).leaves_by(UPLINK, sent);
+        world
+            .task(ANN_IF, &ping("10.0.1.10", "9.9.9.9"))
+            .leaves_by(UPLINK, sent);
         let reply = pong("9.9.9.9", NODE).identifier(outside);
-        world.uplink(&reply).reaches_task(ANN_IF, pong("9.9.9.9", "10.0.1.10"));
+        world
+            .uplink(&reply)
+            .reaches_task(ANN_IF, pong("9.9.9.9", "10.0.1.10"));
     }
     let sent = ping(NODE, "9.9.9.9").identifier(outside);
     // A router on the path responds with an ICMP "time exceeded" error, as it would to traceroute. The error must reach
@@ -117,13 +136,19 @@ fn egress_ping_identifier_is_translated() {
 fn egress_icmp_errors_are_translated_in_both_directions() {
     let mut world = open();
     let (server, outside) = ("9.9.9.9:53", mapped(NODE, ANN, 40000));
-    world.task(ANN_IF, &udp(ANN_PORT, server)).leaves_by(UPLINK, udp(&outside, server));
+    world
+        .task(ANN_IF, &udp(ANN_PORT, server))
+        .leaves_by(UPLINK, udp(&outside, server));
     let icmp = error("192.0.2.1", NODE, 3, 4, 1400, &udp(&outside, server));
     let expected = error("192.0.2.1", "10.0.1.10", 3, 4, 1400, &udp(ANN_PORT, server));
     world.uplink(&icmp).reaches_task(ANN_IF, expected);
-    world.uplink(&udp(server, &outside)).reaches_task(ANN_IF, udp(server, ANN_PORT));
+    world
+        .uplink(&udp(server, &outside))
+        .reaches_task(ANN_IF, udp(server, ANN_PORT));
     let refused = error("10.0.1.10", "9.9.9.9", 3, 3, 0, &udp(server, ANN_PORT));
-    world.task(ANN_IF, &refused).leaves_by(UPLINK, error(NODE, "9.9.9.9", 3, 3, 0, &udp(server, &outside)));
+    world
+        .task(ANN_IF, &refused)
+        .leaves_by(UPLINK, error(NODE, "9.9.9.9", 3, 3, 0, &udp(server, &outside)));
 }
 
 #[test]
@@ -133,11 +158,15 @@ fn internal_network_rejects_egress() {
     for address in ["9.9.9.9", NODE] {
         let sent = syn(ANN_PORT, &format!("{address}:443")).dmac(mac(GATEWAY.parse().unwrap()));
         let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
-        world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply);
+        world
+            .task(ANN_IF, &sent)
+            .rejected(DropReason::NoRoute, ANN_IF, reply);
     }
     let sent = ping("10.0.1.10", "9.9.9.9").dmac(mac(GATEWAY.parse().unwrap()));
     let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoRoute, ANN_IF, reply);
 }
 
 #[test]
@@ -146,23 +175,43 @@ fn egress_rejects_unroutable_and_reserved_destinations() {
     // Each destination is rejected for a different reason. The first has an `unreachable` route, and the second is
     // routed through an interface that is not an uplink. The third is a loopback address, the fourth is in 0.0.0.0/8,
     // and the last is reserved by the dataplane.
-    for address in ["198.51.100.1", "203.0.113.1", "127.0.0.1", "0.0.0.1", "169.254.53.54"] {
+    for address in [
+        "198.51.100.1",
+        "203.0.113.1",
+        "127.0.0.1",
+        "0.0.0.1",
+        "169.254.53.54",
+    ] {
         for packet in [syn, udp] {
             let (to, gateway) = (format!("{address}:443"), mac(GATEWAY.parse().unwrap()));
             let sent = packet(ANN_PORT, &to).dmac(gateway);
             // An IPv6 client must be able to fall back to IPv4 at once.
             let is_routed = ["198.51.100.1", "203.0.113.1"].contains(&address);
             let reply = if is_ipv6() && is_routed && matches!(sent.body, Body::Tcp { .. }) {
-                tcp(&to, ANN_PORT, RST | ACK).no_payload().seq(0, 1001).smac(gateway)
+                tcp(&to, ANN_PORT, RST | ACK)
+                    .no_payload()
+                    .seq(0, 1001)
+                    .smac(gateway)
             } else {
-                error(GATEWAY, "10.0.1.10", 3, if is_ipv6() && is_routed { 3 } else { 0 }, 0, &sent)
+                error(
+                    GATEWAY,
+                    "10.0.1.10",
+                    3,
+                    if is_ipv6() && is_routed { 3 } else { 0 },
+                    0,
+                    &sent,
+                )
             };
-            world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply.generated());
+            world
+                .task(ANN_IF, &sent)
+                .rejected(DropReason::NoRoute, ANN_IF, reply.generated());
         }
     }
     let sent = raw("10.0.1.10", "9.9.9.9", 47).dmac(mac(GATEWAY.parse().unwrap()));
     let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoRoute, ANN_IF, reply);
     assert_eq!(world.flows(), (0, 0));
 }
 
@@ -174,23 +223,37 @@ fn blocking_cloud_metadata_rejects_existing_and_new_flows() {
     world.configure(BLOCK_METADATA);
     for sent in [to(ANN_PORT), to("10.0.1.10:40002")] {
         let reply = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent).generated();
-        world.task(ANN_IF, &sent).rejected(DropReason::MetadataBlocked, ANN_IF, reply);
+        world
+            .task(ANN_IF, &sent)
+            .rejected(DropReason::MetadataBlocked, ANN_IF, reply);
     }
-    world.task(ANN_IF, &syn(ANN_PORT, FAR)).leaves_by(UPLINK, syn(&mapped(NODE, ANN, 40000), FAR));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, FAR))
+        .leaves_by(UPLINK, syn(&mapped(NODE, ANN, 40000), FAR));
 }
 
 #[test]
 fn blocking_cloud_metadata_covers_all_clouds_but_not_dns() {
     let mut world = open();
     world.configure(BLOCK_METADATA);
-    for address in ["169.254.169.254", "169.254.42.42", "100.100.100.200", "168.63.129.16", "192.0.0.192"] {
+    for address in [
+        "169.254.169.254",
+        "169.254.42.42",
+        "100.100.100.200",
+        "168.63.129.16",
+        "192.0.0.192",
+    ] {
         for packet in [syn, udp] {
             world.task(ANN_IF, &packet(ANN_PORT, &format!("{address}:80")));
             assert_eq!(world.new_drops(), [DropReason::MetadataBlocked], "{address}");
-            world.task(ANN_IF, &packet(ANN_PORT, &format!("{address}:53"))).redirected();
+            world
+                .task(ANN_IF, &packet(ANN_PORT, &format!("{address}:53")))
+                .redirected();
         }
     }
-    world.task(ANN_IF, &syn(ANN_PORT, "100.100.100.100:80")).redirected();
+    world
+        .task(ANN_IF, &syn(ANN_PORT, "100.100.100.100:80"))
+        .redirected();
 }
 
 #[test]
@@ -204,11 +267,23 @@ fn last_hop_packet_reaches_host_but_no_task() {
     for sent in [tcp(FAR, &outside, ACK), udp(FAR, "192.0.2.11:8080")] {
         // The second round finds the flow in the cache.
         for ttl in [0, 1] {
-            world.uplink(&Packet { ttl, ..sent.clone() }).dropped(DropReason::TtlExceeded);
-            world.uplink(&Packet { ttl: 2, ..sent.clone() }).bytes_to(ANN_IF);
+            world
+                .uplink(&Packet { ttl, ..sent.clone() })
+                .dropped(DropReason::TtlExceeded);
+            world
+                .uplink(&Packet {
+                    ttl: 2,
+                    ..sent.clone()
+                })
+                .bytes_to(ANN_IF);
         }
     }
-    world.uplink(&Packet { ttl: 1, ..tcp("9.9.9.8:443", &outside, ACK) }).passed();
+    world
+        .uplink(&Packet {
+            ttl: 1,
+            ..tcp("9.9.9.8:443", &outside, ACK)
+        })
+        .passed();
 }
 
 #[test]
@@ -217,7 +292,9 @@ fn task_cannot_send_packets_to_the_vxlan_port() {
     for node in ["192.0.2.12", "9.9.9.9", NODE] {
         let sent = udp(ANN_PORT, &format!("{node}:4789")).dmac(mac(GATEWAY.parse().unwrap()));
         let reply = error(GATEWAY, "10.0.1.10", 3, 3, 0, &sent).generated();
-        world.task(ANN_IF, &sent).rejected(DropReason::ForgedTunnel, ANN_IF, reply);
+        world
+            .task(ANN_IF, &sent)
+            .rejected(DropReason::ForgedTunnel, ANN_IF, reply);
     }
 }
 
@@ -234,7 +311,13 @@ fn source_address_of_packet_from_task_to_host_is_translated() {
     world.counted(Path::EgressHost, 1);
     // Send a packet from port 9101 on the host. The task never connected to that port, so the packet matches no flow
     // and passes to the host's network stack.
-    world.frame(program::LOOPBACK_INGRESS, LOOPBACK, &tcp("192.0.2.11:9101", &seen, ACK).bytes()).passed();
+    world
+        .frame(
+            program::LOOPBACK_INGRESS,
+            LOOPBACK,
+            &tcp("192.0.2.11:9101", &seen, ACK).bytes(),
+        )
+        .passed();
 }
 
 #[test]
@@ -242,7 +325,11 @@ fn packets_matching_no_egress_flow_pass_to_host() {
     let mut world = open();
     let outside = mapped(NODE, ANN, 40000);
     world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
-    for packet in [tcp("9.9.9.9:444", &outside, ACK), tcp("9.9.9.8:443", &outside, ACK), udp(FAR, &outside)] {
+    for packet in [
+        tcp("9.9.9.9:444", &outside, ACK),
+        tcp("9.9.9.8:443", &outside, ACK),
+        udp(FAR, &outside),
+    ] {
         world.uplink(&packet).passed();
     }
     world.uplink(&tcp(FAR, "192.0.2.11:40000", ACK)).passed();
@@ -255,8 +342,12 @@ fn egress_connection_survives_if_its_nat_port_becomes_a_published_port() {
     let outside = format!("{NODE}:{port}");
     world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
     world.publish(port, 80, TCP, &[BOB]);
-    world.uplink(&tcp(FAR, &outside, SYN | ACK)).reaches_task(ANN_IF, tcp(FAR, ANN_PORT, SYN | ACK));
-    world.uplink(&syn("9.9.9.9:50000", &outside)).reaches_task(3, syn("9.9.9.9:50000", "10.0.1.11:80"));
+    world
+        .uplink(&tcp(FAR, &outside, SYN | ACK))
+        .reaches_task(ANN_IF, tcp(FAR, ANN_PORT, SYN | ACK));
+    world
+        .uplink(&syn("9.9.9.9:50000", &outside))
+        .reaches_task(3, syn("9.9.9.9:50000", "10.0.1.11:80"));
 }
 
 #[test]
@@ -264,7 +355,9 @@ fn outgoing_tcp_segment_is_rejected_with_rst_if_it_has_no_conntrack_entry() {
     let mut world = open();
     let sent = tcp(ANN_PORT, FAR, ACK).seq(5, 77);
     let reset = tcp(FAR, ANN_PORT, RST).no_payload().seq(77, 0).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 
 #[test]
@@ -272,7 +365,9 @@ fn reply_to_egress_traffic_is_passed_to_host_if_task_was_removed() {
     let mut world = open();
     world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
     world.remove_endpoint(ANN);
-    world.uplink(&tcp(FAR, &mapped(NODE, ANN, 40000), SYN | ACK)).passed();
+    world
+        .uplink(&tcp(FAR, &mapped(NODE, ANN, 40000), SYN | ACK))
+        .passed();
 }
 
 /// Even if one task has used up all its NAT source ports for a destination, other tasks can still connect to that
@@ -283,15 +378,28 @@ fn one_task_cannot_exhaust_egress_ports() {
     let remote = tuple(FAR, &format!("{NODE}:0"));
     let held: Flow = {
         world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
-        world.get(map::FLOWS_OPENING, &request_key(FAR, &mapped(NODE, ANN, 40000), TCP)).unwrap()
+        world
+            .get(
+                map::FLOWS_OPENING,
+                &request_key(FAR, &mapped(NODE, ANN, 40000), TCP),
+            )
+            .unwrap()
     };
     let last_resort = (0..PORTS.into()).map(|random| retry_port(ANN, MAX_PORT_ATTEMPTS - 1, random));
     for port in (0..30_000).filter(|port| is_node_port(*port)).chain(last_resort) {
-        let to = Tuple { dport: Be16::new(port), ..remote };
+        let to = Tuple {
+            dport: Be16::new(port),
+            ..remote
+        };
         world.put(map::FLOWS, FlowKey::new(INGRESS_VNI, to, TCP), held);
     }
-    world.task(ANN_IF, &syn("10.0.1.10:40001", FAR)).dropped(DropReason::NoSourcePort);
-    assert_eq!(crate::allowances::limited(&mut world, Table::SourcePorts), [Owner::task(ANN)]);
+    world
+        .task(ANN_IF, &syn("10.0.1.10:40001", FAR))
+        .dropped(DropReason::NoSourcePort);
+    assert_eq!(
+        crate::allowances::limited(&mut world, Table::SourcePorts),
+        [Owner::task(ANN)]
+    );
     let mut served = 0;
     for port in 0..50 {
         let sent = world.task(CID_IF, &syn(&format!("10.0.1.11:{}", 40000 + 2 * port), FAR));
@@ -310,8 +418,14 @@ fn egress_port_is_reused_after_close() {
     world.uplink(&tcp(FAR, &outside, ACK | FIN)).redirected();
     // Open a second connection from the task. NAT ignores the lowest bit of the source port, so this connection reuses
     // the external port of the closed one.
-    world.task(ANN_IF, &syn("10.0.1.10:40001", FAR)).leaves_by(UPLINK, syn(&outside, FAR));
-    assert!(world.get::<_, Flow>(map::FLOWS_OPENING, &request_key(FAR, &outside, TCP)).is_some());
+    world
+        .task(ANN_IF, &syn("10.0.1.10:40001", FAR))
+        .leaves_by(UPLINK, syn(&outside, FAR));
+    assert!(
+        world
+            .get::<_, Flow>(map::FLOWS_OPENING, &request_key(FAR, &outside, TCP))
+            .is_some()
+    );
     world.counted(Path::Remapped, 0);
 }
 
@@ -322,7 +436,16 @@ fn one_task_connects_from_every_ephemeral_port_to_one_destination() {
     let [task, uplink] = [task, uplink].map(|name| world.loaded.program(name));
     let run = |program, ifindex, packet: Packet| {
         let frame = with_task_mac(ifindex, packet.bytes(), SENDER);
-        test_run(program, Context { ifindex, ..Context::default() }, &frame).unwrap().bytes
+        test_run(
+            program,
+            Context {
+                ifindex,
+                ..Context::default()
+            },
+            &frame,
+        )
+        .unwrap()
+        .bytes
     };
     let connect = |port| {
         let from = format!("10.0.1.10:{port}");
@@ -349,10 +472,16 @@ fn udp_flow_and_ping_follow_new_node_address() {
     let mut world = open();
     let send_from = |world: &mut World, address: &str| {
         let outside = mapped(address, ANN, 40000);
-        world.task(ANN_IF, &udp(ANN_PORT, FAR)).leaves_by(UPLINK, udp(&outside, FAR));
-        world.uplink(&udp(FAR, &outside)).reaches_task(ANN_IF, udp(FAR, ANN_PORT));
+        world
+            .task(ANN_IF, &udp(ANN_PORT, FAR))
+            .leaves_by(UPLINK, udp(&outside, FAR));
+        world
+            .uplink(&udp(FAR, &outside))
+            .reaches_task(ANN_IF, udp(FAR, ANN_PORT));
         let sent = ping(address, "9.9.9.9").identifier(node_port(ANN, 7));
-        world.task(ANN_IF, &ping("10.0.1.10", "9.9.9.9")).leaves_by(UPLINK, sent);
+        world
+            .task(ANN_IF, &ping("10.0.1.10", "9.9.9.9"))
+            .leaves_by(UPLINK, sent);
     };
     send_from(&mut world, NODE);
     // Give the uplink a second address. The flows must keep the old address until it is removed. The new address comes
@@ -360,7 +489,11 @@ fn udp_flow_and_ping_follow_new_node_address() {
     world.put(
         map::NODE_ADDRESSES,
         short("192.0.2.5"),
-        NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 },
+        NodeAddress {
+            ifindex: UPLINK,
+            mac: UPLINK_MAC,
+            flags: 0,
+        },
     );
     world.set_egress_source("192.0.2.5");
     send_from(&mut world, NODE);
@@ -377,11 +510,15 @@ fn egress_nat_rewrites_source_port_unless_task_publishes_it() {
     world.publish(5060, 5060, UDP, &[BOB]);
     for port in [5060, 4789, 7946, 0, 53, 700, 2377] {
         let sent = udp(&format!("10.0.1.10:{port}"), FAR);
-        world.task(ANN_IF, &sent).leaves_by(UPLINK, udp(&mapped(NODE, ANN, port), FAR));
+        world
+            .task(ANN_IF, &sent)
+            .leaves_by(UPLINK, udp(&mapped(NODE, ANN, port), FAR));
     }
     // `BOB` publishes port 5070, but with the target port 5080. NAT must therefore not preserve the source port 5070.
     world.publish(5070, 5080, UDP, &[BOB]);
-    world.task(BOB_IF, &udp("10.0.1.11:5070", FAR)).leaves_by(UPLINK, udp(&mapped(NODE, BOB, 5070), FAR));
+    world
+        .task(BOB_IF, &udp("10.0.1.11:5070", FAR))
+        .leaves_by(UPLINK, udp(&mapped(NODE, BOB, 5070), FAR));
 }
 
 #[test]
@@ -390,12 +527,19 @@ fn random_nat_port_avoids_ports_bound_on_host() {
     // Bind host sockets to 500 of the NAT ports. The task's source ports 5000 and 5001 map to the same NAT port, so the
     // second flow gets a random port, which must not be one of the bound ports.
     let bind = |port| UdpSocket::bind(("::", port)).unwrap();
-    let _sockets = world.loaded.netns.run(|| (20_000..20_500).map(bind).collect::<Vec<_>>()).unwrap();
+    let _sockets = world
+        .loaded
+        .netns
+        .run(|| (20_000..20_500).map(bind).collect::<Vec<_>>())
+        .unwrap();
     for server in 1..=300 {
         let server = format!("9.9.9.9:{server}");
         world.task(ANN_IF, &udp("10.0.1.10:5000", &server));
         let port = source_port(&world.task(ANN_IF, &udp("10.0.1.10:5001", &server)).output.bytes);
-        assert!(port != node_port(ANN, 5000) && !(20_000..20_500).contains(&port), "{port}");
+        assert!(
+            port != node_port(ANN, 5000) && !(20_000..20_500).contains(&port),
+            "{port}"
+        );
     }
 }
 
@@ -405,26 +549,38 @@ fn replacement_task_takes_over_nat_mapping_of_published_port() {
         let mut world = open();
         let (old, new, outside) = ("10.0.1.10:5060", "10.0.1.11:5060", "192.0.2.11:5060");
         world.publish(5060, 5060, UDP, &[ANN]);
-        world.task(ANN_IF, &udp(old, FAR)).leaves_by(UPLINK, udp(outside, FAR));
-        world.uplink(&udp(FAR, outside)).reaches_task(ANN_IF, udp(FAR, old));
+        world
+            .task(ANN_IF, &udp(old, FAR))
+            .leaves_by(UPLINK, udp(outside, FAR));
+        world
+            .uplink(&udp(FAR, outside))
+            .reaches_task(ANN_IF, udp(FAR, old));
         world.remove_endpoint(ANN);
         world.publish(5060, 5060, UDP, &[BOB]);
         if sends_first {
-            world.task(BOB_IF, &udp(new, FAR)).leaves_by(UPLINK, udp(outside, FAR));
+            world
+                .task(BOB_IF, &udp(new, FAR))
+                .leaves_by(UPLINK, udp(outside, FAR));
         }
-        world.uplink(&udp(FAR, outside)).reaches_task(BOB_IF, udp(FAR, new));
+        world
+            .uplink(&udp(FAR, outside))
+            .reaches_task(BOB_IF, udp(FAR, new));
     }
 }
 
 #[test]
 fn new_egress_flow_invalidates_cached_host_delivery_verdict() {
     let mut world = open();
-    let (outside, reply) = (mapped(NODE, ANN, 5000), |to: &str| udp(FAR, to).payload(&[1; 100]));
+    let (outside, reply) = (mapped(NODE, ANN, 5000), |to: &str| {
+        udp(FAR, to).payload(&[1; 100])
+    });
     // The verdict is cached only for a port that is not foreign.
     world.fill_ports(map::FOREIGN_PORTS, 0);
     world.uplink(&reply(&outside)).passed();
     world.task(ANN_IF, &udp("10.0.1.10:5000", FAR)).redirected();
-    world.uplink(&reply(&outside)).reaches_task(ANN_IF, reply("10.0.1.10:5000"));
+    world
+        .uplink(&reply(&outside))
+        .reaches_task(ANN_IF, reply("10.0.1.10:5000"));
 }
 
 #[test]
@@ -433,13 +589,22 @@ fn fragmented_egress_ping_is_translated() {
     let split = |packet: Packet| packet.payload(&[1; 2000]).fragments(1408);
     let outside = node_port(ANN, 7);
     let requests = split(ping("10.0.1.10", "9.9.9.9"));
-    world.frame(program::TASK_EGRESS, ANN_IF, &requests[1]).dropped(DropReason::FragmentUnknown);
-    for (frame, expected) in requests.iter().zip(split(ping(NODE, "9.9.9.9").identifier(outside))) {
-        world.frame(program::TASK_EGRESS, ANN_IF, frame).leaves_by(UPLINK, expected);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &requests[1])
+        .dropped(DropReason::FragmentUnknown);
+    for (frame, expected) in requests
+        .iter()
+        .zip(split(ping(NODE, "9.9.9.9").identifier(outside)))
+    {
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, frame)
+            .leaves_by(UPLINK, expected);
     }
     let replies = split(pong("9.9.9.9", NODE).identifier(outside));
     for (frame, expected) in replies.iter().zip(split(pong("9.9.9.9", "10.0.1.10"))) {
-        world.frame(program::UPLINK_INGRESS, UPLINK, frame).reaches_task(ANN_IF, expected);
+        world
+            .frame(program::UPLINK_INGRESS, UPLINK, frame)
+            .reaches_task(ANN_IF, expected);
     }
     for frame in [split(pong("9.9.9.8", NODE)), split(ping("9.9.9.7", NODE))].concat() {
         world.frame(program::UPLINK_INGRESS, UPLINK, &frame).passed();

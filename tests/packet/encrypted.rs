@@ -13,9 +13,14 @@ use crate::world::{ANN_IF, BLUE, NEIGHBOUR, NODE, PEER, RIA, World, ip};
 fn encrypted_port_drops_plaintext_reply_without_flow() {
     let mut world = World::new();
     world.publish(8080, 80, UDP, &[RIA]);
-    world.change_ports(|port| Frontend { flags: ENCRYPTED_ONLY, ..port });
+    world.change_ports(|port| Frontend {
+        flags: ENCRYPTED_ONLY,
+        ..port
+    });
     let reply = udp(&format!("{NODE}:8080"), &format!("{NEIGHBOUR}:40000")).dmac(reply_mac(ip(NODE)));
-    world.tunnel(INGRESS_VNI, PEER, &reply).dropped(DropReason::Unencrypted);
+    world
+        .tunnel(INGRESS_VNI, PEER, &reply)
+        .dropped(DropReason::Unencrypted);
 }
 
 #[test]
@@ -32,7 +37,11 @@ fn encrypted_network_drops_plaintext_in_both_directions() {
     });
     world.vip(&[RIA]);
     let (ann, ria) = ("10.0.1.10:40000", "10.0.1.20:80");
-    for sent in [syn(ann, "10.0.1.100:80"), udp(ann, ria), ping("10.0.1.10", "10.0.1.20")] {
+    for sent in [
+        syn(ann, "10.0.1.100:80"),
+        udp(ann, ria),
+        ping("10.0.1.10", "10.0.1.20"),
+    ] {
         world.task(ANN_IF, &sent).dropped(DropReason::Unencrypted);
     }
     for sent in [syn(ria, ann), udp(ria, ann), ping("10.0.1.20", "10.0.1.10")] {

@@ -14,8 +14,16 @@ const TO: u32 = 3;
 
 /// Sends a packet from the bridge port `from` to the port `to`.
 fn cross(world: &mut World, from: u32, to: u32) -> Outcome<'_> {
-    let context = Context { ifindex: to, ingress_ifindex: from, ..Context::default() };
-    world.with(program::FABRIC, context, &udp("192.0.2.11:1", "192.0.2.12:2").bytes())
+    let context = Context {
+        ifindex: to,
+        ingress_ifindex: from,
+        ..Context::default()
+    };
+    world.with(
+        program::FABRIC,
+        context,
+        &udp("192.0.2.11:1", "192.0.2.12:2").bytes(),
+    )
 }
 
 #[test]

@@ -39,7 +39,11 @@ pub fn is_ipv6() -> bool {
 
 /// Returns the test node's IPv6 settings.
 pub fn settings() -> Settings {
-    if is_ipv6() { Settings::new(*b"the seed of the test run") } else { Settings::default() }
+    if is_ipv6() {
+        Settings::new(*b"the seed of the test run")
+    } else {
+        Settings::default()
+    }
 }
 
 pub fn is_task(address: Ipv4Addr) -> bool {
@@ -64,7 +68,11 @@ pub fn to_ipv6(address: Ipv4Addr) -> Ipv6Addr {
 /// Returns the address `text` in the IP version of this run.
 pub fn address(text: &str) -> IpAddr {
     let address = text.parse().unwrap();
-    if is_ipv6() { to_ipv6(address).into() } else { address.into() }
+    if is_ipv6() {
+        to_ipv6(address).into()
+    } else {
+        address.into()
+    }
 }
 
 /// Returns the subnet in the IP version of this run.

@@ -40,7 +40,9 @@ fn flood(world: &mut World, guesses: bool) {
             (UPLINK, syn(&from, there)),
         ];
         let more = [here, there].map(|to| (UPLINK, guess(to)));
-        opening.into_iter().chain(more.into_iter().filter(move |_| guesses))
+        opening
+            .into_iter()
+            .chain(more.into_iter().filter(move |_| guesses))
     };
     world.flood((0..REQUESTS_CAPACITY).flat_map(spoofed_client));
     // Evict all remaining flows that are not established. The flood should have evicted them already, but the kernel's
@@ -55,9 +57,13 @@ fn tcp_flow_is_established_only_by_correct_ack_number() {
     let third = |from: &str, flags, ack| tcp(from, PUBLISHED, flags).seq(1001, ack);
     // Try to complete the TCP handshake with packets that lack the ACK flag or acknowledge the wrong number. The
     // SYN-ACK has sequence number 1000, so the only valid acknowledgement number is 1001.
-    for (port, flags, ack) in
-        [(1, PSH, 0), (2, PSH, 1001), (3, 0, 1001), (4, ACK, 1000), (5, ACK | PSH, 1 << 20)]
-    {
+    for (port, flags, ack) in [
+        (1, PSH, 0),
+        (2, PSH, 1001),
+        (3, 0, 1001),
+        (4, ACK, 1000),
+        (5, ACK | PSH, 1 << 20),
+    ] {
         let from = format!("10.99.0.1:{port}");
         world.uplink(&syn(&from, PUBLISHED)).redirected();
         world.task(BOB_IF, &tcp(BOB_PORT, &from, SYN | ACK)).redirected();
@@ -79,16 +85,30 @@ fn handshakes_complete_during_syn_flood() {
     for port in 40_000..40_004 {
         let from = format!("192.0.2.200:{port}");
         let [_, interface, ..] = world.uplink(&syn(&from, PUBLISHED)).redirected();
-        let backend = if interface == ANN_IF { "10.0.1.10:80" } else { BOB_PORT };
+        let backend = if interface == ANN_IF {
+            "10.0.1.10:80"
+        } else {
+            BOB_PORT
+        };
         let answer = tcp(backend, &from, SYN | ACK);
-        world.task(interface, &answer).leaves_by(UPLINK, tcp(PUBLISHED, &from, SYN | ACK));
+        world
+            .task(interface, &answer)
+            .leaves_by(UPLINK, tcp(PUBLISHED, &from, SYN | ACK));
         flood(&mut world, false);
         let request = |ack| tcp(&from, PUBLISHED, ACK).seq(1001, ack);
-        world.uplink(&request(1001)).reaches_task(interface, tcp(&from, backend, ACK).seq(1001, 1001));
+        world
+            .uplink(&request(1001))
+            .reaches_task(interface, tcp(&from, backend, ACK).seq(1001, 1001));
         let answer = tcp(backend, &from, ACK).seq(1001, 1006);
-        world.task(interface, &answer).leaves_by(UPLINK, tcp(PUBLISHED, &from, ACK).seq(1001, 1006));
+        world
+            .task(interface, &answer)
+            .leaves_by(UPLINK, tcp(PUBLISHED, &from, ACK).seq(1001, 1006));
     }
-    assert_eq!(world.flows().1, 8, "each connection should be established by its first exchange");
+    assert_eq!(
+        world.flows().1,
+        8,
+        "each connection should be established by its first exchange"
+    );
 }
 
 #[test]
@@ -106,14 +126,22 @@ fn handshakes_complete_during_other_floods() {
         world.publish(8080, 80, TCP, &[ANN, BOB]);
         world.publish(8080, 80, UDP, &[ANN, BOB]);
         for number in 0..REQUESTS_CAPACITY {
-            send(&mut world, &format!("{}:1024", Ipv4Addr::from_bits(0x0a63_0001 + number)));
+            send(
+                &mut world,
+                &format!("{}:1024", Ipv4Addr::from_bits(0x0a63_0001 + number)),
+            );
         }
         let clients = || (40_000..40_020).map(|port| format!("192.0.2.200:{port}"));
-        let chosen: Vec<_> =
-            clients().map(|from| world.uplink(&syn(&from, PUBLISHED)).redirected()).collect();
+        let chosen: Vec<_> = clients()
+            .map(|from| world.uplink(&syn(&from, PUBLISHED)).redirected())
+            .collect();
         world.evict_requests();
         for (from, backend) in clients().zip(chosen) {
-            assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK)).redirected(), backend, "{kind} flood");
+            assert_eq!(
+                world.uplink(&tcp(&from, PUBLISHED, ACK)).redirected(),
+                backend,
+                "{kind} flood"
+            );
         }
     }
 }
@@ -128,8 +156,12 @@ fn egress_flows_survive_external_syn_flood() {
     world.task(ANN_IF, &syn(from, far)).redirected();
     world.task(ANN_IF, &udp(from, far)).redirected();
     flood(&mut world, false);
-    world.uplink(&tcp(far, &outside, SYN | ACK)).reaches_task(ANN_IF, tcp(far, from, SYN | ACK));
-    world.uplink(&udp(far, &outside)).reaches_task(ANN_IF, udp(far, from));
+    world
+        .uplink(&tcp(far, &outside, SYN | ACK))
+        .reaches_task(ANN_IF, tcp(far, from, SYN | ACK));
+    world
+        .uplink(&udp(far, &outside))
+        .reaches_task(ANN_IF, udp(far, from));
 }
 
 /// Opens 20 client connections to backends on two other nodes. Returns one pair per connection: the client's address,
@@ -151,8 +183,15 @@ fn passed_on(world: &mut World) -> Vec<(String, [u32; 4])> {
         let verdict = world.uplink(&syn(&from, PUBLISHED)).redirected();
         let node = if verdict[3] == ip(PEER).get() { PEER } else { PEER2 };
         let answer = tcp(PUBLISHED, &from, SYN | ACK).dmac(reply_mac(ip(NODE)));
-        world.tunnel(INGRESS_VNI, node, &answer).leaves_by(UPLINK, &answer);
-        assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).redirected(), verdict);
+        world
+            .tunnel(INGRESS_VNI, node, &answer)
+            .leaves_by(UPLINK, &answer);
+        assert_eq!(
+            world
+                .uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001))
+                .redirected(),
+            verdict
+        );
         (from, verdict)
     };
     (40_000..40_020).map(connect).collect()
@@ -168,7 +207,13 @@ fn idle_connections_to_remote_backends_survive_syn_flood() {
     // goes to the new backend and fails the check below.
     world.publish(8080, 80, TCP, &[BOB]);
     for (from, verdict) in idle {
-        assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).redirected(), verdict, "{from}");
+        assert_eq!(
+            world
+                .uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001))
+                .redirected(),
+            verdict,
+            "{from}"
+        );
     }
 }
 
@@ -177,11 +222,16 @@ fn udp_flows_keep_their_backend_after_conntrack_eviction() {
     let mut world = World::new();
     world.publish(8080, 80, UDP, &[ANN, BOB]);
     let clients = (40_000..40_010).map(|port| format!("192.0.2.200:{port}"));
-    let known: Vec<_> =
-        clients.map(|from| (world.uplink(&udp(&from, PUBLISHED)).redirected(), from)).collect();
+    let known: Vec<_> = clients
+        .map(|from| (world.uplink(&udp(&from, PUBLISHED)).redirected(), from))
+        .collect();
     flood(&mut world, false);
     for (verdict, from) in known.into_iter().rev() {
-        assert_eq!(world.uplink(&udp(&from, PUBLISHED)).redirected(), verdict, "{from}");
+        assert_eq!(
+            world.uplink(&udp(&from, PUBLISHED)).redirected(),
+            verdict,
+            "{from}"
+        );
     }
 }
 
@@ -192,9 +242,13 @@ fn valid_ack_does_not_establish_flow_after_backend_has_sent_rst() {
     let from = "10.99.0.1:1";
     world.uplink(&syn(from, PUBLISHED)).redirected();
     world.task(BOB_IF, &tcp(BOB_PORT, from, SYN | ACK)).redirected();
-    world.uplink(&tcp(from, PUBLISHED, ACK).seq(1001, 1 << 30)).redirected();
+    world
+        .uplink(&tcp(from, PUBLISHED, ACK).seq(1001, 1 << 30))
+        .redirected();
     world.task(BOB_IF, &tcp(BOB_PORT, from, RST)).redirected();
-    world.uplink(&tcp(from, PUBLISHED, ACK).seq(1001, 1001)).redirected();
+    world
+        .uplink(&tcp(from, PUBLISHED, ACK).seq(1001, 1001))
+        .redirected();
     assert_eq!(world.flows().1, 0);
 }
 
@@ -221,7 +275,11 @@ fn out_of_window_fin_and_rst_are_ignored() {
                 world.uplink(&sent(flags, seq + 200_000)).redirected();
                 world.uplink(&syn(from, PUBLISHED)).redirected();
             }
-            assert_eq!(world.uplink(&sent(ACK, 1001)).redirected(), verdict, "flags {flags:#x}");
+            assert_eq!(
+                world.uplink(&sent(ACK, 1001)).redirected(),
+                verdict,
+                "flags {flags:#x}"
+            );
         }
     }
 }
@@ -237,9 +295,13 @@ fn rst_from_client_is_not_trusted_until_backend_also_sends_rst() {
         let verdict = world.uplink(&syn(from, PUBLISHED)).redirected();
         let answer = |world: &mut World, flags, seq| {
             if here {
-                world.task(BOB_IF, &tcp(BOB_PORT, from, flags).seq(seq, 1001)).redirected();
+                world
+                    .task(BOB_IF, &tcp(BOB_PORT, from, flags).seq(seq, 1001))
+                    .redirected();
             } else {
-                let answer = tcp(PUBLISHED, from, flags).seq(seq, 1001).dmac(reply_mac(ip(NODE)));
+                let answer = tcp(PUBLISHED, from, flags)
+                    .seq(seq, 1001)
+                    .dmac(reply_mac(ip(NODE)));
                 world.tunnel(INGRESS_VNI, PEER, &answer).redirected();
             }
         };
@@ -289,9 +351,20 @@ fn connections_keep_their_backend_after_eviction_from_full_conntrack() {
     let connect = |port| {
         let from = format!("192.0.2.200:{port}");
         let verdict = world.uplink(&syn(&from, PUBLISHED)).redirected();
-        let backend = if verdict[1] == ANN_IF { "10.0.1.10:80" } else { BOB_PORT };
-        world.task(verdict[1], &tcp(backend, &from, SYN | ACK)).redirected();
-        assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).redirected(), verdict);
+        let backend = if verdict[1] == ANN_IF {
+            "10.0.1.10:80"
+        } else {
+            BOB_PORT
+        };
+        world
+            .task(verdict[1], &tcp(backend, &from, SYN | ACK))
+            .redirected();
+        assert_eq!(
+            world
+                .uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001))
+                .redirected(),
+            verdict
+        );
         (from, verdict)
     };
     // Open 20 connections, and check below that they keep their backends after conntrack eviction. Skip the first
@@ -300,7 +373,13 @@ fn connections_keep_their_backend_after_eviction_from_full_conntrack() {
     let idle: Vec<_> = (40_000..40_020).map(connect).skip(1).collect();
     world.evict_requests();
     for (from, verdict) in idle {
-        assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).redirected(), verdict, "{from}");
+        assert_eq!(
+            world
+                .uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001))
+                .redirected(),
+            verdict,
+            "{from}"
+        );
     }
 }
 
@@ -312,7 +391,9 @@ fn spoofed_packets_cannot_shorten_egress_flow_timeout() {
     let outside = format!("{NODE}:{}", node_port(ANN, 40_000));
     world.task(ANN_IF, &syn(from, far)).redirected();
     world.uplink(&tcp(far, &outside, SYN | ACK)).redirected();
-    world.task(ANN_IF, &tcp(from, far, ACK).seq(1001, 1001)).redirected();
+    world
+        .task(ANN_IF, &tcp(from, far, ACK).seq(1001, 1001))
+        .redirected();
     for flags in [RST, SYN | ACK] {
         world.uplink(&tcp(far, &outside, flags).seq(1005, 0)).redirected();
     }

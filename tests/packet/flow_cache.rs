@@ -34,7 +34,9 @@ fn connected() -> World {
     let mut world = World::new();
     world.vip(&[BOB]);
     world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).redirected();
-    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, SYN | ACK)).redirected();
+    world
+        .task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, SYN | ACK))
+        .redirected();
     world.task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, ACK)).redirected();
     world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, ACK)).redirected();
     world
@@ -45,7 +47,10 @@ fn connected() -> World {
 fn lose_flows(world: &mut World) {
     for name in FLOW_MAPS {
         for (key, _) in world.all::<FlowKey, Flow>(name) {
-            world.map::<HashMap<&mut MapData, FlowKey, Flow>>(name).remove(&key).unwrap();
+            world
+                .map::<HashMap<&mut MapData, FlowKey, Flow>>(name)
+                .remove(&key)
+                .unwrap();
         }
     }
 }
@@ -58,7 +63,11 @@ fn udp_flow_from_another_node_is_cached_without_a_reply() {
     }
     lose_flows(&mut world);
     world.tunnel(BLUE, PEER, &datagram).bytes_to(BOB_IF);
-    assert_eq!(world.flows(), (0, 0), "the slow path would have created the entries again");
+    assert_eq!(
+        world.flows(),
+        (0, 0),
+        "the slow path would have created the entries again"
+    );
 }
 
 #[test]
@@ -66,14 +75,20 @@ fn cached_flow_is_forwarded_without_conntrack() {
     let mut world = connected();
     lose_flows(&mut world);
     let (sent, answer) = (tcp(ANN_PORT, VIP_PORT, ACK), tcp(BOB_PORT, ANN_PORT, ACK));
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
-    world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, ACK));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world
+        .task(BOB_IF, &answer)
+        .reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, ACK));
     world.counted(Path::VipForward, 3);
     world.counted(Path::VipReverse, 3);
     world.counted(Path::Local, 6);
     world.invalidate_flow_cache();
     let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(1001, 0).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 
 #[test]
@@ -82,10 +97,14 @@ fn cached_flow_expires_at_end_of_period() {
     lose_flows(&mut world);
     let tick = Duration::from_millis(1);
     world.loaded.clock.advance(CACHE_PERIOD.saturating_sub(tick));
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
     world.loaded.clock.advance(tick);
     let reset = tcp(VIP_PORT, ANN_PORT, RST).no_payload().seq(1001, 0).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoFlow, ANN_IF, reset);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoFlow, ANN_IF, reset);
 }
 
 /// Loads a copy of the program `name` that simulates a map update while a packet is on the slow path.
@@ -94,7 +113,15 @@ fn cached_flow_expires_at_end_of_period() {
 /// therefore increments the flow cache's generation, after the slow path has done its lookups.
 fn load_with_counter_as_generation(world: &World, name: &str) -> OwnedFd {
     world.loaded.clock.load_program(&object(), name, |map| {
-        world.loaded.ebpf.map(if map == map::GENERATION { map::COUNTERS } else { map }).unwrap()
+        world
+            .loaded
+            .ebpf
+            .map(if map == map::GENERATION {
+                map::COUNTERS
+            } else {
+                map
+            })
+            .unwrap()
     })
 }
 
@@ -106,7 +133,14 @@ fn cached_verdict_is_invalid_if_map_changed_during_slow_path() {
     let destination = |world: &World| {
         let run = || {
             stay_on_one_cpu();
-            test_run(program.as_fd(), Context { ifindex, ..Context::default() }, &frame)
+            test_run(
+                program.as_fd(),
+                Context {
+                    ifindex,
+                    ..Context::default()
+                },
+                &frame,
+            )
         };
         world.loaded.netns.run(run).unwrap().unwrap().cb[1]
     };
@@ -119,14 +153,20 @@ fn cached_verdict_is_invalid_if_map_changed_during_slow_path() {
 fn fin_and_syn_bypass_flow_cache() {
     let mut world = connected();
     let state = |world: &mut World| world.flow(&key(BLUE, ANN_PORT, VIP_PORT, TCP)).unwrap().state;
-    world.task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, FIN | ACK)).redirected();
-    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, FIN | ACK)).redirected();
+    world
+        .task(ANN_IF, &tcp(ANN_PORT, VIP_PORT, FIN | ACK))
+        .redirected();
+    world
+        .task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, FIN | ACK))
+        .redirected();
     assert_eq!(state(&mut world), State::Closing as u8);
     // End the connection that went through the VIP, then connect directly to the backend with the same ports. Replies
     // must no longer be translated to come from the VIP.
     world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, RST)).redirected();
     world.age(121);
-    world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, BOB_PORT))
+        .reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
     world.task(BOB_IF, &answer).reaches_task(ANN_IF, &answer);
     let answer = tcp(BOB_PORT, ANN_PORT, ACK);
@@ -139,7 +179,9 @@ fn new_connection_invalidates_cached_flow() {
     world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, RST)).redirected();
     // Open a second connection from the same source port, this time directly to the backend instead of to the VIP. The
     // first connection is still in the flow cache, but its NAT must not be applied to the second.
-    world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, BOB_PORT))
+        .reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
     for flags in [SYN | ACK, ACK, ACK] {
         let answer = tcp(BOB_PORT, ANN_PORT, flags);
         world.task(BOB_IF, &answer).reaches_task(ANN_IF, &answer);
@@ -154,14 +196,23 @@ fn connection_on_fast_path_can_be_closed_by_fin_after_long_upload() {
     world.uplink(&syn(CLIENT, PUBLISHED)).redirected();
     world.tunnel(INGRESS_VNI, PEER, &reply(SYN | ACK)).redirected();
     for number in (1001..5_000_000).step_by(60_000) {
-        world.uplink(&tcp(CLIENT, PUBLISHED, ACK).seq(number, 1001)).redirected();
+        world
+            .uplink(&tcp(CLIENT, PUBLISHED, ACK).seq(number, 1001))
+            .redirected();
         if number % 7 == 0 {
-            world.uplink(&tcp(CLIENT, PUBLISHED, ACK).seq(number + 30_000, 1001)).redirected();
+            world
+                .uplink(&tcp(CLIENT, PUBLISHED, ACK).seq(number + 30_000, 1001))
+                .redirected();
         }
     }
-    world.uplink(&tcp(CLIENT, PUBLISHED, FIN | ACK).seq(5_041_000, 1001)).redirected();
+    world
+        .uplink(&tcp(CLIENT, PUBLISHED, FIN | ACK).seq(5_041_000, 1001))
+        .redirected();
     world.tunnel(INGRESS_VNI, PEER, &reply(FIN | ACK)).redirected();
-    assert_eq!(world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().state, State::Closing as u8);
+    assert_eq!(
+        world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().state,
+        State::Closing as u8
+    );
 }
 
 #[test]
@@ -169,14 +220,20 @@ fn flow_cache_does_not_accept_spoofed_packets() {
     let mut world = connected();
     let forged = tcp(ANN_PORT, VIP_PORT, ACK).smac(mac("10.0.1.11".parse().unwrap()));
     world.task(ANN_IF, &forged).dropped(DropReason::SpoofedMac);
-    world.task(BOB_IF, &tcp(ANN_PORT, VIP_PORT, ACK)).dropped(DropReason::SpoofedMac);
+    world
+        .task(BOB_IF, &tcp(ANN_PORT, VIP_PORT, ACK))
+        .dropped(DropReason::SpoofedMac);
     // The fast path ignores IP packets that are shorter than 40 bytes.
     let sent = udp("10.0.1.20:53", ANN_PORT).payload(&[0; 64]);
     for _ in 0..2 {
         world.tunnel(BLUE, PEER, &sent).reaches_task(ANN_IF, &sent);
     }
-    world.tunnel(BLUE, crate::world::PEER2, &sent).dropped(DropReason::SourceElsewhere);
-    world.tunnel(BLUE, "192.0.2.66", &sent).dropped(DropReason::NotPeer);
+    world
+        .tunnel(BLUE, crate::world::PEER2, &sent)
+        .dropped(DropReason::SourceElsewhere);
+    world
+        .tunnel(BLUE, "192.0.2.66", &sent)
+        .dropped(DropReason::NotPeer);
 }
 
 #[test]
@@ -184,14 +241,24 @@ fn oversized_packet_of_cached_flow_is_rejected_or_fragmented() {
     let mut world = World::new();
     let sent = |size| udp(ANN_PORT, RIA_PORT).payload(&vec![7; size]);
     for size in [100, 1422, 1422] {
-        world.task(ANN_IF, &sent(size)).enters_tunnel(BLUE, PEER, sent(size));
+        world
+            .task(ANN_IF, &sent(size))
+            .enters_tunnel(BLUE, PEER, sent(size));
     }
     let icmp = crate::packet::error("10.0.1.1", "10.0.1.10", 3, 4, 1450, &sent(1423));
     let icmp = icmp.generated().smac(sent(0).dmac);
-    world.task(ANN_IF, &sent(1423)).rejected(DropReason::TooBig, ANN_IF, icmp);
+    world
+        .task(ANN_IF, &sent(1423))
+        .rejected(DropReason::TooBig, ANN_IF, icmp);
     let oversized = sent(1500).may_fragment();
-    let frame = world.task(ANN_IF, &oversized).enters_tunnel(BLUE, PEER, &oversized);
-    assert_eq!(frame[12..], oversized.bytes()[12..], "encapsulation should be left to the VXLAN device");
+    let frame = world
+        .task(ANN_IF, &oversized)
+        .enters_tunnel(BLUE, PEER, &oversized);
+    assert_eq!(
+        frame[12..],
+        oversized.bytes()[12..],
+        "encapsulation should be left to the VXLAN device"
+    );
 }
 
 /// Runs the eBPF program on a packet. Returns the program's result code, the packet's control buffer (`skb->cb`) and
@@ -219,7 +286,9 @@ fn fast_path_output_matches_slow_path() {
     world.uplink(&syn(CLIENT, PUBLISHED)).redirected();
     world.task(BOB_IF, &tcp(BOB_PORT, CLIENT, SYN | ACK)).redirected();
     world.uplink(&syn(CLIENT, there)).redirected();
-    world.tunnel(INGRESS_VNI, PEER, &reply(tcp(there, CLIENT, SYN | ACK))).redirected();
+    world
+        .tunnel(INGRESS_VNI, PEER, &reply(tcp(there, CLIENT, SYN | ACK)))
+        .redirected();
     let cases: [(At, Packet); 12] = [
         (At::Task(ANN_IF), tcp(ANN_PORT, VIP_PORT, ACK)),
         (At::Task(BOB_IF), tcp(BOB_PORT, ANN_PORT, ACK)),
@@ -236,7 +305,9 @@ fn fast_path_output_matches_slow_path() {
     ];
     for (number, (from, packet)) in cases.into_iter().enumerate() {
         for size in (12..600).step_by(49) {
-            let sent = packet.clone().payload(&vec![u8::try_from(size % 251).unwrap(); size]);
+            let sent = packet
+                .clone()
+                .payload(&vec![u8::try_from(size % 251).unwrap(); size]);
             let mut seen = Vec::new();
             for _ in 0..4 {
                 seen.push(outcome(&mut world, from, &sent));
@@ -248,5 +319,8 @@ fn fast_path_output_matches_slow_path() {
             }
         }
     }
-    assert_eq!(world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().state, State::Established as u8);
+    assert_eq!(
+        world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().state,
+        State::Established as u8
+    );
 }

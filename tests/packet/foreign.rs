@@ -34,25 +34,48 @@ fn foreign_port_is_passed_without_lookup() {
 fn fragments_errors_and_options_take_slow_path() {
     let mut world = with_hidden_port();
     for fragment in udp(FROM, PUBLISHED).payload(&[1; 2000]).fragments(1408) {
-        world.frame(program::UPLINK_INGRESS, UPLINK, &fragment).bytes_to(BOB_IF);
+        world
+            .frame(program::UPLINK_INGRESS, UPLINK, &fragment)
+            .bytes_to(BOB_IF);
     }
-    world.uplink(&error(CLIENT, NODE, 3, 3, 0, &udp(PUBLISHED, FROM))).bytes_to(BOB_IF);
-    world.uplink(&udp(FROM, PUBLISHED).ip_options()).dropped(DropReason::IpOptions);
+    world
+        .uplink(&error(CLIENT, NODE, 3, 3, 0, &udp(PUBLISHED, FROM)))
+        .bytes_to(BOB_IF);
+    world
+        .uplink(&udp(FROM, PUBLISHED).ip_options())
+        .dropped(DropReason::IpOptions);
 }
 
 #[test]
 fn egress_flow_keeps_removed_port() {
     let (mut world, task) = (with_hidden_port(), "10.0.1.11:5060");
     world.enable_egress();
-    world.task(BOB_IF, &udp(task, FROM)).leaves_by(UPLINK, udp(PUBLISHED, FROM));
+    world
+        .task(BOB_IF, &udp(task, FROM))
+        .leaves_by(UPLINK, udp(PUBLISHED, FROM));
     world.unpublish(5060, UDP);
-    world.uplink(&udp(FROM, PUBLISHED)).reaches_task(BOB_IF, udp(FROM, task));
+    world
+        .uplink(&udp(FROM, PUBLISHED))
+        .reaches_task(BOB_IF, udp(FROM, task));
 }
 
 #[test]
 fn probe_reply_to_foreign_port_is_counted() {
     let mut world = World::new();
-    world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: 7, answers: 0 });
+    world.put(
+        map::PROBED_PEERS,
+        ip(PEER),
+        ProbedPeer {
+            token: 7,
+            ..ProbedPeer::default()
+        },
+    );
     world.uplink(&udp("192.0.2.12:7946", "192.0.2.11:40000").payload(&7_u64.to_ne_bytes()));
-    assert_eq!(world.get::<_, ProbedPeer>(map::PROBED_PEERS, &ip(PEER)).unwrap().answers, 1);
+    assert_eq!(
+        world
+            .get::<_, ProbedPeer>(map::PROBED_PEERS, &ip(PEER))
+            .unwrap()
+            .answers,
+        1
+    );
 }

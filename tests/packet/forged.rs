@@ -35,8 +35,14 @@ fn forged_reply_to_host_process_is_dropped() {
     world.publish(8080, 80, TCP, &[RIA]);
     world.publish(8080, 80, UDP, &[RIA]);
     for client in own_clients() {
-        for sent in [udp(PUBLISHED, client), syn(PUBLISHED, client), tcp(PUBLISHED, client, ACK)] {
-            world.tunnel(INGRESS_VNI, PEER, &reply(sent)).dropped(DropReason::TunnelReply);
+        for sent in [
+            udp(PUBLISHED, client),
+            syn(PUBLISHED, client),
+            tcp(PUBLISHED, client, ACK),
+        ] {
+            world
+                .tunnel(INGRESS_VNI, PEER, &reply(sent))
+                .dropped(DropReason::TunnelReply);
         }
     }
 }
@@ -65,15 +71,28 @@ fn host_process_receives_reply_from_remote_backend() {
     world.publish(8080, 80, UDP, &[RIA]);
     let (from, to) = ("127.0.0.1:9998", "127.0.0.1:8080");
     for requested in [syn(from, to), udp(from, to)] {
-        assert_eq!(world.frame(program::LOOPBACK_INGRESS, LOOPBACK, &requested.bytes()).redirected()[0], 4);
+        assert_eq!(
+            world
+                .frame(program::LOOPBACK_INGRESS, LOOPBACK, &requested.bytes())
+                .redirected()[0],
+            4
+        );
     }
-    for answer in [tcp(PUBLISHED, OWN_CLIENTS[0], SYN | ACK), udp(PUBLISHED, OWN_CLIENTS[0])] {
-        assert_eq!(world.tunnel(INGRESS_VNI, PEER, &reply(answer)).redirected()[..2], [5, LOOPBACK]);
+    for answer in [
+        tcp(PUBLISHED, OWN_CLIENTS[0], SYN | ACK),
+        udp(PUBLISHED, OWN_CLIENTS[0]),
+    ] {
+        assert_eq!(
+            world.tunnel(INGRESS_VNI, PEER, &reply(answer)).redirected()[..2],
+            [5, LOOPBACK]
+        );
     }
     // Send a SYN without ACK through the tunnel, disguised as a backend's reply. The packet must be dropped. Otherwise
     // a remote node could open connections to processes on this host.
     let opening = reply(syn(PUBLISHED, OWN_CLIENTS[0]));
-    world.tunnel(INGRESS_VNI, PEER, &opening).dropped(DropReason::TunnelReply);
+    world
+        .tunnel(INGRESS_VNI, PEER, &opening)
+        .dropped(DropReason::TunnelReply);
 }
 
 #[test]
@@ -92,8 +111,12 @@ fn syn_ack_and_rst_without_conntrack_entry_are_not_forwarded() {
     world.publish(8080, 80, TCP, &[RIA]);
     let reset = tcp(PUBLISHED, FROM, RST).no_payload().seq(77, 0).generated();
     let answer = tcp(FROM, PUBLISHED, SYN | ACK).seq(5, 77);
-    world.uplink(&answer).rejected_to_uplink(DropReason::NoFlow, reset);
-    world.uplink(&tcp(FROM, PUBLISHED, RST)).dropped(DropReason::NoFlow);
+    world
+        .uplink(&answer)
+        .rejected_to_uplink(DropReason::NoFlow, reset);
+    world
+        .uplink(&tcp(FROM, PUBLISHED, RST))
+        .dropped(DropReason::NoFlow);
 }
 
 #[test]
@@ -105,13 +128,19 @@ fn tunnelled_reply_from_wrong_node_or_port_is_dropped() {
     // be genuine, because a node forgets the requests that it has forwarded when it restarts.
     world.tunnel(INGRESS_VNI, PEER2, &answer()).redirected();
     world.uplink(&syn(FROM, PUBLISHED)).redirected();
-    world.tunnel(INGRESS_VNI, PEER2, &answer()).dropped(DropReason::TunnelReply);
+    world
+        .tunnel(INGRESS_VNI, PEER2, &answer())
+        .dropped(DropReason::TunnelReply);
     world.tunnel(INGRESS_VNI, PEER, &answer()).redirected();
     for forged in [tcp("192.0.2.11:22", FROM, ACK), udp("192.0.2.11:8080", FROM)] {
-        world.tunnel(INGRESS_VNI, PEER, &reply(forged)).dropped(DropReason::TunnelReply);
+        world
+            .tunnel(INGRESS_VNI, PEER, &reply(forged))
+            .dropped(DropReason::TunnelReply);
     }
     world.unpublish(8080, TCP);
-    world.tunnel(INGRESS_VNI, PEER, &reply(tcp(PUBLISHED, FROM, ACK))).redirected();
+    world
+        .tunnel(INGRESS_VNI, PEER, &reply(tcp(PUBLISHED, FROM, ACK)))
+        .redirected();
 }
 
 /// Two peer nodes tunnel the same client request to this node. The conntrack entry must record the last peer that
@@ -123,8 +152,12 @@ fn conntrack_entry_stores_last_peer_that_forwarded_the_request() {
         let mut world = World::new();
         world.publish(8080, 80, protocol, &[BOB]);
         let requested = || first(FROM, "198.51.100.9:8080").dmac(request_mac(BOB));
-        let node =
-            |world: &mut World| world.flow(&request_key(FROM, "198.51.100.9:8080", protocol)).unwrap().node;
+        let node = |world: &mut World| {
+            world
+                .flow(&request_key(FROM, "198.51.100.9:8080", protocol))
+                .unwrap()
+                .node
+        };
         world.tunnel(INGRESS_VNI, PEER2, &requested()).redirected();
         assert_eq!(node(&mut world), ip(PEER2));
         world.tunnel(INGRESS_VNI, PEER, &requested()).redirected();
@@ -137,14 +170,18 @@ fn tunnelled_reply_is_dropped_if_its_inner_destination_is_vxlan_port() {
     let mut world = World::new();
     world.publish(8080, 80, UDP, &[RIA]);
     let sent = reply(udp(PUBLISHED, "192.0.2.13:4789"));
-    world.tunnel(INGRESS_VNI, PEER, &sent).dropped(DropReason::ForgedTunnel);
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .dropped(DropReason::ForgedTunnel);
 }
 
 #[test]
 fn outgoing_udp_from_node_address_to_vxlan_port_is_dropped() {
     let mut world = World::new();
     let mut leave = |packet: Packet| {
-        world.frame(program::UPLINK_EGRESS, UPLINK, &packet.bytes()).lost(DropReason::ForgedTunnel)
+        world
+            .frame(program::UPLINK_EGRESS, UPLINK, &packet.bytes())
+            .lost(DropReason::ForgedTunnel)
     };
     for to in ["192.0.2.12:4789", "255.255.255.255:4789", "224.0.0.1:4789"] {
         assert!(leave(udp("192.0.2.11:40000", to)), "{to}");

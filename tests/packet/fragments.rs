@@ -26,7 +26,9 @@ fn all_fragments_to_vip_reach_backend() {
     let sent = large(ANN_PORT, VIP_PORT).fragments(1408);
     let expected = large(ANN_PORT, BOB_PORT).fragments(1408);
     for (frame, expected) in sent.iter().zip(&expected) {
-        world.frame(program::TASK_EGRESS, ANN_IF, frame).reaches_task(BOB_IF, &expected[..]);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, frame)
+            .reaches_task(BOB_IF, &expected[..]);
     }
     let known: Vec<(FragmentKey, FragmentPorts)> = world.all(map::FRAGMENTS);
     assert_eq!(known.len(), 1);
@@ -38,20 +40,28 @@ fn later_fragment_is_dropped_if_first_fragment_is_missing() {
     let mut world = World::new();
     world.vip(&[BOB]);
     let [_, later] = large(ANN_PORT, VIP_PORT).fragments(1408);
-    world.frame(program::TASK_EGRESS, ANN_IF, &later).dropped(DropReason::FragmentUnknown);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &later)
+        .dropped(DropReason::FragmentUnknown);
     let [_, later] = large("10.0.1.20:53", ANN_PORT).fragments(1408);
-    world.tunnel_frame(BLUE, PEER, &later).dropped(DropReason::FragmentUnknown);
+    world
+        .tunnel_frame(BLUE, PEER, &later)
+        .dropped(DropReason::FragmentUnknown);
 }
 
 #[test]
 fn source_of_fragmented_reply_is_rewritten_to_vip() {
     let mut world = World::new();
     world.vip(&[BOB]);
-    world.task(ANN_IF, &udp(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &udp(ANN_PORT, VIP_PORT))
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     let sent = large(BOB_PORT, ANN_PORT).fragments(1408);
     let expected = large(VIP_PORT, ANN_PORT).fragments(1408);
     for (frame, expected) in sent.iter().zip(&expected) {
-        world.frame(program::TASK_EGRESS, BOB_IF, frame).reaches_task(ANN_IF, &expected[..]);
+        world
+            .frame(program::TASK_EGRESS, BOB_IF, frame)
+            .reaches_task(ANN_IF, &expected[..]);
     }
 }
 
@@ -63,7 +73,9 @@ fn fragmented_request_is_tunnelled_to_backend() {
     let sent = large(FROM, "192.0.2.11:5353").fragments(1400);
     let expected = tunnelled(large(FROM, "192.0.2.11:5353")).fragments(1400);
     for (frame, expected) in sent.iter().zip(&expected) {
-        world.frame(program::UPLINK_INGRESS, UPLINK, frame).enters_tunnel(INGRESS_VNI, PEER, &expected[..]);
+        world
+            .frame(program::UPLINK_INGRESS, UPLINK, frame)
+            .enters_tunnel(INGRESS_VNI, PEER, &expected[..]);
     }
 }
 
@@ -73,8 +85,12 @@ fn unknown_fragment_is_dropped_only_if_it_arrives_through_tunnel() {
     world.publish(5353, 53, UDP, &[BOB]);
     let [_, later] = large(FROM, "192.0.2.11:5353").fragments(1400);
     world.frame(program::UPLINK_INGRESS, UPLINK, &later).passed();
-    let [_, later] = large(FROM, "192.0.2.12:5353").dmac(request_mac(BOB)).fragments(1400);
-    world.tunnel_frame(INGRESS_VNI, PEER, &later).dropped(DropReason::FragmentUnknown);
+    let [_, later] = large(FROM, "192.0.2.12:5353")
+        .dmac(request_mac(BOB))
+        .fragments(1400);
+    world
+        .tunnel_frame(INGRESS_VNI, PEER, &later)
+        .dropped(DropReason::FragmentUnknown);
 }
 
 #[test]
@@ -82,7 +98,9 @@ fn all_fragments_of_ping_reach_destination_task() {
     let mut world = World::new();
     let sent = ping("10.0.1.10", "10.0.1.11").payload(&[1; 2000]).fragments(1408);
     for frame in &sent {
-        world.frame(program::TASK_EGRESS, ANN_IF, frame).reaches_task(BOB_IF, &frame[..]);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, frame)
+            .reaches_task(BOB_IF, &frame[..]);
     }
 }
 

@@ -27,8 +27,14 @@ fn seeds() -> Vec<(&'static str, u32, Vec<u8>)> {
     let packets = |(at, source, destination, dmac): (At, &str, &str, _)| {
         let (from, to) = (format!("{source}:53"), format!("{destination}:53"));
         let too_big = error(source, destination, 3, 4, 1300, &udp(&to, &from));
-        [syn(&from, &to), tcp(&from, &to, ACK), udp(&from, &to), ping(source, destination), too_big]
-            .map(|packet| at.frame(&packet.dmac(dmac)))
+        [
+            syn(&from, &to),
+            tcp(&from, &to, ACK),
+            udp(&from, &to),
+            ping(source, destination),
+            too_big,
+        ]
+        .map(|packet| at.frame(&packet.dmac(dmac)))
     };
     of_task.into_iter().chain(of_others).flat_map(packets).collect()
 }
@@ -48,12 +54,26 @@ fn fuzzed_packets_cannot_break_task_or_host_isolation() {
         loaded.clock.advance(Duration::from_millis(1));
         for _ in 0..random.random_range(1..4) {
             let place = random.random_range(14..frame.len());
-            frame[place] ^= if random.random() { random.random() } else { 1_u8 << random.random_range(0..8) };
+            frame[place] ^= if random.random() {
+                random.random()
+            } else {
+                1_u8 << random.random_range(0..8)
+            };
         }
         frame.truncate(random.random_range(34..frame.len() * 8));
-        let output =
-            test_run(loaded.program(program), Context { ifindex, ..Context::default() }, &frame).unwrap();
-        assert!(output.result != PASSED || (ifindex == UPLINK && output.bytes == frame), "{frame:02x?}");
+        let output = test_run(
+            loaded.program(program),
+            Context {
+                ifindex,
+                ..Context::default()
+            },
+            &frame,
+        )
+        .unwrap();
+        assert!(
+            output.result != PASSED || (ifindex == UPLINK && output.bytes == frame),
+            "{frame:02x?}"
+        );
         assert_ne!(output.cb[..2], [2, CID_IF], "{frame:02x?}");
         1
     };

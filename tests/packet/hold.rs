@@ -25,9 +25,23 @@ const POLICY: u64 = 77;
 fn holding(backends: &[u32]) -> World {
     let mut world = edges::world();
     let hold_until = world.loaded.clock.now() + 30 * SECOND;
-    let vip = Frontend { hold_until, policy: POLICY, ..world.frontend(0, backends) };
-    world.put(map::VIPS, EndpointKey { vni: BLUE, address: ip(VIP) }, vip);
-    world.guard(BOB, &policy_of(POLICY, "db", &[(Label::Allow, "app:80,app:81/udp")]));
+    let vip = Frontend {
+        hold_until,
+        policy: POLICY,
+        ..world.frontend(0, backends)
+    };
+    world.put(
+        map::VIPS,
+        EndpointKey {
+            vni: BLUE,
+            address: ip(VIP),
+        },
+        vip,
+    );
+    world.guard(
+        BOB,
+        &policy_of(POLICY, "db", &[(Label::Allow, "app:80,app:81/udp")]),
+    );
     world.set_service(ANN, "app", 0);
     world.publish(8080, 80, TCP, backends);
     world.change_ports(|port| Frontend { hold_until, ..port });
@@ -58,8 +72,12 @@ fn assert_rejected(world: &mut World, packet: &Packet, reason: DropReason) {
 fn flows_without_backend_are_dropped_until_deadline() {
     let mut world = holding(&[]);
     world.age(29);
-    world.task(ANN_IF, &syn(CALLER, VIP_PORT)).dropped(DropReason::Held);
-    world.task(ANN_IF, &udp(CALLER, "10.0.1.100:81")).dropped(DropReason::Held);
+    world
+        .task(ANN_IF, &syn(CALLER, VIP_PORT))
+        .dropped(DropReason::Held);
+    world
+        .task(ANN_IF, &udp(CALLER, "10.0.1.100:81"))
+        .dropped(DropReason::Held);
     world.uplink(&syn(CLIENT, PUBLISHED)).dropped(DropReason::Held);
     assert_eq!(world.flows(), (0, 0));
     assert_eq!(held_and_failed(&mut world), [3, 0]);
@@ -75,13 +93,23 @@ fn refusals_of_starting_backend_are_dropped_until_deadline() {
     let mut world = holding(&[BOB]);
     for _ in 0..2 {
         world.task(ANN_IF, &syn(CALLER, VIP_PORT)).bytes_to(BOB_IF);
-        world.task(BOB_IF, &refusal(BOB_PORT, CALLER)).dropped(DropReason::Held);
-        world.uplink(&syn(CLIENT, PUBLISHED)).bytes_to(BOB_IF);
-        world.task(BOB_IF, &refusal(BOB_PORT, CLIENT)).dropped(DropReason::Held);
         world
-            .tunnel(INGRESS_VNI, PEER, &syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB)))
+            .task(BOB_IF, &refusal(BOB_PORT, CALLER))
+            .dropped(DropReason::Held);
+        world.uplink(&syn(CLIENT, PUBLISHED)).bytes_to(BOB_IF);
+        world
+            .task(BOB_IF, &refusal(BOB_PORT, CLIENT))
+            .dropped(DropReason::Held);
+        world
+            .tunnel(
+                INGRESS_VNI,
+                PEER,
+                &syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB)),
+            )
             .bytes_to(BOB_IF);
-        world.task(BOB_IF, &refusal(BOB_PORT, CLIENT)).dropped(DropReason::Held);
+        world
+            .task(BOB_IF, &refusal(BOB_PORT, CLIENT))
+            .dropped(DropReason::Held);
         assert_eq!(world.flows(), (0, 0));
         world.age(15);
     }
@@ -94,7 +122,9 @@ fn refusals_of_starting_backend_are_dropped_until_deadline() {
 fn refusal_from_other_node_is_dropped() {
     let mut world = holding(&[RIA]);
     world.task(ANN_IF, &syn(CALLER, VIP_PORT)).redirected();
-    world.tunnel(BLUE, PEER, &refusal("10.0.1.20:80", CALLER).smac(task_mac(RIA))).dropped(DropReason::Held);
+    world
+        .tunnel(BLUE, PEER, &refusal("10.0.1.20:80", CALLER).smac(task_mac(RIA)))
+        .dropped(DropReason::Held);
     assert_eq!(held_and_failed(&mut world), [1, 0]);
 }
 
@@ -102,24 +132,43 @@ fn refusal_from_other_node_is_dropped() {
 fn accepted_and_direct_connections_are_still_reset() {
     let mut world = holding(&[BOB]);
     world.task(ANN_IF, &syn(CALLER, VIP_PORT)).bytes_to(BOB_IF);
-    world.task(BOB_IF, &tcp(BOB_PORT, CALLER, SYN | ACK).no_payload()).bytes_to(ANN_IF);
+    world
+        .task(BOB_IF, &tcp(BOB_PORT, CALLER, SYN | ACK).no_payload())
+        .bytes_to(ANN_IF);
     world.task(BOB_IF, &refusal(BOB_PORT, CALLER)).bytes_to(ANN_IF);
-    world.task(ANN_IF, &syn("10.0.1.10:40001", BOB_PORT)).bytes_to(BOB_IF);
-    world.task(BOB_IF, &refusal(BOB_PORT, "10.0.1.10:40001")).bytes_to(ANN_IF);
+    world
+        .task(ANN_IF, &syn("10.0.1.10:40001", BOB_PORT))
+        .bytes_to(BOB_IF);
+    world
+        .task(BOB_IF, &refusal(BOB_PORT, "10.0.1.10:40001"))
+        .bytes_to(ANN_IF);
 }
 
 #[test]
 fn denied_caller_is_not_held() {
     for backends in [&[][..], &[RIA]] {
-        assert_rejected(&mut holding(backends), &syn(CALLER, "10.0.1.100:81"), DropReason::PolicyAllow);
+        assert_rejected(
+            &mut holding(backends),
+            &syn(CALLER, "10.0.1.100:81"),
+            DropReason::PolicyAllow,
+        );
     }
 }
 
 #[test]
 fn task_of_same_service_is_not_held() {
     let mut world = holding(&[]);
-    let interface = world.get::<u32, TaskInterface>(map::TASK_INTERFACES, &ANN_IF).unwrap();
-    world.put(map::TASK_INTERFACES, ANN_IF, TaskInterface { service: SERVICE, ..interface });
+    let interface = world
+        .get::<u32, TaskInterface>(map::TASK_INTERFACES, &ANN_IF)
+        .unwrap();
+    world.put(
+        map::TASK_INTERFACES,
+        ANN_IF,
+        TaskInterface {
+            service: SERVICE,
+            ..interface
+        },
+    );
     assert_rejected(&mut world, &syn(CALLER, VIP_PORT), DropReason::NoBackend);
 }
 

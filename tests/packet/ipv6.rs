@@ -59,38 +59,58 @@ fn leaves(world: &mut World, packet: &Packet) -> bool {
 #[test]
 fn nothing_is_published_while_ipv6_is_off() {
     let mut world = dual_stack();
-    let config: NodeConfig = world.map::<aya::maps::Array<_, _>>(map::CONFIG).get(&0, 0).unwrap();
-    world.set_config(NodeConfig { ipv6: mesh_abi::ipv6::Settings::default(), ..config });
+    let config: NodeConfig = world
+        .map::<aya::maps::Array<_, _>>(map::CONFIG)
+        .get(&0, 0)
+        .unwrap();
+    world.set_config(NodeConfig {
+        ipv6: mesh_abi::ipv6::Settings::default(),
+        ..config
+    });
     world.uplink(&syn(FROM, PUBLISHED)).passed();
     world.task(BOB_IF, &syn(BOB_PORT, FAR)).dropped(DropReason::Ipv6);
     world
-        .tunnel(INGRESS_VNI, PEER, &syn(FROM, "192.0.2.12:8080").dmac(request_mac(BOB)))
+        .tunnel(
+            INGRESS_VNI,
+            PEER,
+            &syn(FROM, "192.0.2.12:8080").dmac(request_mac(BOB)),
+        )
         .dropped(DropReason::Ipv6);
 }
 
 #[test]
 fn loopback_port_is_closed_to_ipv6() {
     let mut world = dual_stack();
-    world.change_ports(|port| Frontend { flags: mesh_abi::balancing::LOOPBACK_ONLY, ..port });
+    world.change_ports(|port| Frontend {
+        flags: mesh_abi::balancing::LOOPBACK_ONLY,
+        ..port
+    });
     world.uplink(&syn(FROM, PUBLISHED)).passed();
     for packet in [
         syn("192.0.2.11:1", PUBLISHED),
         syn("169.254.53.55:1", PUBLISHED),
         syn("127.0.0.1:1", "127.0.0.1:8080"),
     ] {
-        world.frame(program::LOOPBACK_INGRESS, 1, &packet.bytes()).passed();
+        world
+            .frame(program::LOOPBACK_INGRESS, 1, &packet.bytes())
+            .passed();
     }
     // This address has the short form of the clients on 127.0.0.1.
     let forged = Ipv6Addr::from(settings().task_address(mesh_abi::addressing::LOOPBACK_CLIENT)).to_string();
     let request = from(syn(FROM, "192.0.2.12:8080"), &forged).dmac(request_mac(BOB));
-    assert_ne!(world.tunnel(INGRESS_VNI, PEER, &request).output.cb[..2], [2, BOB_IF]);
+    assert_ne!(
+        world.tunnel(INGRESS_VNI, PEER, &request).output.cb[..2],
+        [2, BOB_IF]
+    );
 }
 
 #[test]
 fn rule_for_one_ip_version_permits_nothing_in_the_other() {
-    for (rules, allowed) in
-        [("0.0.0.0/0", [true, false]), ("::/0", [false, true]), ("0.0.0.0/0, 2001:db8::/32", [true; 2])]
-    {
+    for (rules, allowed) in [
+        ("0.0.0.0/0", [true, false]),
+        ("::/0", [false, true]),
+        ("0.0.0.0/0, 2001:db8::/32", [true; 2]),
+    ] {
         let mut world = dual_stack();
         restrict(&mut world, Label::Egress, rules);
         crate::policy::resolve(&mut world, "a.example.org", "9.9.9.9");
@@ -101,7 +121,11 @@ fn rule_for_one_ip_version_permits_nothing_in_the_other() {
         );
         restrict(&mut world, Label::Clients, rules);
         let requests = [syn(FROM, PUBLISHED).ipv4(), syn(FROM, PUBLISHED)];
-        assert_eq!(requests.map(|it| world.uplink(&it).output.cb[..2] == [2, BOB_IF]), allowed, "{rules}");
+        assert_eq!(
+            requests.map(|it| world.uplink(&it).output.cb[..2] == [2, BOB_IF]),
+            allowed,
+            "{rules}"
+        );
     }
 }
 
@@ -109,7 +133,11 @@ fn rule_for_one_ip_version_permits_nothing_in_the_other() {
 fn rules_compare_all_bits_of_an_address() {
     let mut world = dual_stack();
     restrict(&mut world, Label::Clients, "[2001:db8::6/127]:80");
-    for (source, allowed) in [("2001:db8::5", false), ("2001:db8::7", true), ("2001:db8:0:0:1::7", false)] {
+    for (source, allowed) in [
+        ("2001:db8::5", false),
+        ("2001:db8::7", true),
+        ("2001:db8:0:0:1::7", false),
+    ] {
         assert_eq!(
             world.uplink(&from(syn(FROM, PUBLISHED), source)).output.cb[..2] == [2, BOB_IF],
             allowed,
@@ -122,10 +150,18 @@ fn rules_compare_all_bits_of_an_address() {
 fn internet_and_metadata_rules_judge_the_embedded_address() {
     let mut world = dual_stack();
     let reaches = |world: &mut World, far| leaves(world, &to(syn(BOB_PORT, FAR), far));
-    let private = ["64:ff9b::10.0.0.1", "64:ff9b::169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
+    let private = [
+        "64:ff9b::10.0.0.1",
+        "64:ff9b::169.254.169.254",
+        "fd00:ec2::254",
+        "fd20:ce::254",
+    ];
     assert_eq!(private.map(|far| reaches(&mut world, far)), [true; 4]);
     world.configure(BLOCK_METADATA);
-    assert_eq!(private.map(|far| reaches(&mut world, far)), [true, false, false, false]);
+    assert_eq!(
+        private.map(|far| reaches(&mut world, far)),
+        [true, false, false, false]
+    );
     assert_eq!(
         ["fd00:42::12", "64:ff9b:1::169.254.169.254"].map(|far| reaches(&mut world, far)),
         [true, false]
@@ -149,18 +185,27 @@ fn tasks_cannot_reach_each_other_or_forge_a_source() {
         assert_eq!(world.new_drops(), [DropReason::PolicyAllow], "{own}");
     }
     let ann = address("10.0.1.10").to_string();
-    for packet in [to(syn(BOB_PORT, FAR), &ann), to(udp(BOB_PORT, FAR), &address("10.0.1.20").to_string())] {
+    for packet in [
+        to(syn(BOB_PORT, FAR), &ann),
+        to(udp(BOB_PORT, FAR), &address("10.0.1.20").to_string()),
+    ] {
         assert_eq!(world.task(BOB_IF, &packet).output.cb[..2], [2, BOB_IF]);
         assert_eq!(world.new_drops(), [DropReason::NoRoute]);
     }
     for source in [&ann, "2001:db8::1", "fe80::1", "::ffff:10.0.1.11"] {
-        world.task(BOB_IF, &from(syn(BOB_PORT, FAR), source)).dropped(DropReason::SpoofedAddress);
+        world
+            .task(BOB_IF, &from(syn(BOB_PORT, FAR), source))
+            .dropped(DropReason::SpoofedAddress);
     }
     for source in [&ann, "fe80::1", "::ffff:192.0.2.200", "::1", "ff02::1"] {
-        world.uplink(&from(syn(FROM, PUBLISHED), source)).dropped(DropReason::Martian);
+        world
+            .uplink(&from(syn(FROM, PUBLISHED), source))
+            .dropped(DropReason::Martian);
     }
-    let inside = syn("10.0.1.20:1", BOB_PORT)
-        .between(&address("10.0.1.20").to_string(), &address("10.0.1.11").to_string());
+    let inside = syn("10.0.1.20:1", BOB_PORT).between(
+        &address("10.0.1.20").to_string(),
+        &address("10.0.1.11").to_string(),
+    );
     world.tunnel(BLUE, PEER, &inside).dropped(DropReason::Ipv6);
 }
 
@@ -169,9 +214,15 @@ fn ipv4_packet_cannot_join_ipv6_flow_by_its_handles() {
     let mut world = dual_stack();
     world.uplink(&udp(FROM, PUBLISHED)).bytes_to(BOB_IF);
     let [handle, node] = [CLIENT, NODE].map(|it| std::net::Ipv4Addr::from(short(it)));
-    world.uplink(&udp(&format!("{handle}:40000"), &format!("{node}:8080")).ipv4()).passed();
-    world.uplink(&udp(&format!("{handle}:40000"), PUBLISHED).ipv4()).passed();
-    world.task(BOB_IF, &udp(BOB_PORT, &format!("{handle}:40000")).ipv4()).dropped(DropReason::Martian);
+    world
+        .uplink(&udp(&format!("{handle}:40000"), &format!("{node}:8080")).ipv4())
+        .passed();
+    world
+        .uplink(&udp(&format!("{handle}:40000"), PUBLISHED).ipv4())
+        .passed();
+    world
+        .task(BOB_IF, &udp(BOB_PORT, &format!("{handle}:40000")).ipv4())
+        .dropped(DropReason::Martian);
 }
 
 /// Returns two client addresses with the same handle.
@@ -188,13 +239,24 @@ fn colliding_address_neither_joins_nor_disturbs_a_flow() {
     let mut world = dual_stack();
     let [first, second] = colliding_addresses();
     world.uplink(&from(udp(FROM, PUBLISHED), &first)).bytes_to(BOB_IF);
-    world.uplink(&from(udp(FROM, PUBLISHED), &second)).dropped(DropReason::HandleCollision);
-    world.task(BOB_IF, &to(udp(BOB_PORT, FROM), &second)).dropped(DropReason::HandleCollision);
-    world.task(BOB_IF, &to(udp(BOB_PORT, FROM), &first)).leaves_by(UPLINK, to(udp(PUBLISHED, FROM), &first));
-    world.uplink(&from(udp("192.0.2.200:40001", PUBLISHED), &second)).bytes_to(BOB_IF);
+    world
+        .uplink(&from(udp(FROM, PUBLISHED), &second))
+        .dropped(DropReason::HandleCollision);
+    world
+        .task(BOB_IF, &to(udp(BOB_PORT, FROM), &second))
+        .dropped(DropReason::HandleCollision);
+    world
+        .task(BOB_IF, &to(udp(BOB_PORT, FROM), &first))
+        .leaves_by(UPLINK, to(udp(PUBLISHED, FROM), &first));
+    world
+        .uplink(&from(udp("192.0.2.200:40001", PUBLISHED), &second))
+        .bytes_to(BOB_IF);
 
     let sent = world.task(BOB_IF, &to(udp(BOB_PORT, FAR), &first)).output.bytes;
-    let reply = udp(FAR, &format!("{NODE}:{}", u16::from_be_bytes([sent[54], sent[55]])));
+    let reply = udp(
+        FAR,
+        &format!("{NODE}:{}", u16::from_be_bytes([sent[54], sent[55]])),
+    );
     world.uplink(&from(reply.clone(), &second)).passed();
     world.uplink(&from(reply, &first)).bytes_to(BOB_IF);
 }
@@ -203,7 +265,10 @@ fn colliding_address_neither_joins_nor_disturbs_a_flow() {
 fn address_with_handle_of_node_does_not_get_its_rules() {
     let mut world = dual_stack();
     let twin = "2001:db8:909:909::24c:3fcf";
-    assert_eq!(settings().short_form(twin.parse().unwrap()), std::net::Ipv4Addr::from(short(NODE)));
+    assert_eq!(
+        settings().short_form(twin.parse().unwrap()),
+        std::net::Ipv4Addr::from(short(NODE))
+    );
     restrict(&mut world, Label::Egress, &address(NODE).to_string());
     assert!(!leaves(&mut world, &to(udp(BOB_PORT, FAR), twin)));
 }
@@ -222,11 +287,17 @@ fn error_cannot_carry_data_to_colliding_address() {
 fn error_from_invalid_address_reaches_no_task() {
     let mut world = dual_stack();
     world.uplink(&udp(FROM, PUBLISHED)).bytes_to(BOB_IF);
-    for (source, is_delivered) in
-        [("fe80::1", true), ("::1", false), (&*address("10.0.1.10").to_string(), false)]
-    {
+    for (source, is_delivered) in [
+        ("fe80::1", true),
+        ("::1", false),
+        (&*address("10.0.1.10").to_string(), false),
+    ] {
         let unreachable = from(error(CLIENT, NODE, 3, 3, 0, &udp(PUBLISHED, FROM)), source);
-        assert_eq!(world.uplink(&unreachable).output.cb[..2] == [2, BOB_IF], is_delivered, "{source}");
+        assert_eq!(
+            world.uplink(&unreachable).output.cb[..2] == [2, BOB_IF],
+            is_delivered,
+            "{source}"
+        );
     }
 }
 
@@ -236,7 +307,9 @@ fn flood_from_one_prefix_counts_as_one_client() {
     world.uplink(&udp(FROM, PUBLISHED)).bytes_to(BOB_IF);
     let greedy = |host: u32| from(udp(FROM, PUBLISHED), &format!("2001:db8:c000:242::{host:x}"));
     world.flood((0..4 * REQUESTS_CAPACITY).map(|host| (UPLINK, greedy(host))));
-    world.task(BOB_IF, &udp(BOB_PORT, FROM)).leaves_by(UPLINK, udp(PUBLISHED, FROM));
+    world
+        .task(BOB_IF, &udp(BOB_PORT, FROM))
+        .leaves_by(UPLINK, udp(PUBLISHED, FROM));
     assert_eq!(limited(&mut world, Table::Requests), [client("192.0.2.66")]);
 }
 
@@ -265,13 +338,26 @@ fn extension_headers_and_malformed_packets_bypass_no_rule() {
         all
     };
     restrict(&mut world, Label::Clients, "none");
-    for frame in [syn, udp].into_iter().flat_map(|packet| damaged(packet(FROM, PUBLISHED))) {
-        assert_ne!(world.frame(program::UPLINK_INGRESS, UPLINK, &frame).output.result, 7, "{frame:02x?}");
+    for frame in [syn, udp]
+        .into_iter()
+        .flat_map(|packet| damaged(packet(FROM, PUBLISHED)))
+    {
+        assert_ne!(
+            world.frame(program::UPLINK_INGRESS, UPLINK, &frame).output.result,
+            7,
+            "{frame:02x?}"
+        );
     }
     restrict(&mut world, Label::Egress, "none");
-    for frame in [syn, udp].into_iter().flat_map(|packet| damaged(packet(BOB_PORT, FAR))) {
+    for frame in [syn, udp]
+        .into_iter()
+        .flat_map(|packet| damaged(packet(BOB_PORT, FAR)))
+    {
         let output = world.frame(program::TASK_EGRESS, BOB_IF, &frame).output;
-        assert!(output.result == 2 || output.cb[..2] == [2, BOB_IF], "{frame:02x?}");
+        assert!(
+            output.result == 2 || output.cb[..2] == [2, BOB_IF],
+            "{frame:02x?}"
+        );
     }
     assert_eq!(world.flows(), (0, 0));
 }
@@ -280,7 +366,12 @@ fn extension_headers_and_malformed_packets_bypass_no_rule() {
 fn control_traffic_of_the_host_passes() {
     let mut world = dual_stack();
     let icmp = |kind| Packet {
-        body: Body::Icmp { kind, code: 0, rest: [0; 4], payload: vec![0; 24] },
+        body: Body::Icmp {
+            kind,
+            code: 0,
+            rest: [0; 4],
+            payload: vec![0; 24],
+        },
         ..raw(CLIENT, NODE, 0)
     };
     for kind in 130..=137 {
@@ -294,12 +385,17 @@ fn control_traffic_of_the_host_passes() {
             .passed();
     }
     world.publish(546, 80, UDP, &[BOB]);
-    world.uplink(&udp("192.0.2.1:547", "192.0.2.11:546").between("fe80::1", "fe80::2")).passed();
+    world
+        .uplink(&udp("192.0.2.1:547", "192.0.2.11:546").between("fe80::1", "fe80::2"))
+        .passed();
 }
 
 fn change_bob(world: &mut World, flags: u32) {
     let bob: Endpoint = world.get(map::ENDPOINTS_BY_ID, &BOB).unwrap();
-    world.endpoint(Endpoint { flags: bob.flags & !HAS_IPV6 | flags, ..bob });
+    world.endpoint(Endpoint {
+        flags: bob.flags & !HAS_IPV6 | flags,
+        ..bob
+    });
     world.interface(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0", EGRESS | flags);
 }
 
@@ -307,8 +403,13 @@ fn change_bob(world: &mut World, flags: u32) {
 fn client_of_task_without_ipv6_is_refused_at_once() {
     let mut world = dual_stack();
     change_bob(&mut world, 0);
-    let reset = tcp(PUBLISHED, FROM, RST | ACK).no_payload().seq(0, 1001).generated();
-    world.uplink(&syn(FROM, PUBLISHED)).rejected_to_uplink(DropReason::NoIpv6, reset);
+    let reset = tcp(PUBLISHED, FROM, RST | ACK)
+        .no_payload()
+        .seq(0, 1001)
+        .generated();
+    world
+        .uplink(&syn(FROM, PUBLISHED))
+        .rejected_to_uplink(DropReason::NoIpv6, reset);
 }
 
 #[test]
@@ -317,8 +418,13 @@ fn translated_task_exchanges_ipv4_with_ipv6_client() {
     change_bob(&mut world, TRANSLATED);
     let handle = std::net::Ipv4Addr::from(short(CLIENT)).to_string();
     let seen = format!("{handle}:40000");
-    let narrow = |packet: Packet| Packet { id: 0, ..packet.ipv4() };
-    world.uplink(&syn(FROM, PUBLISHED)).reaches_task(BOB_IF, narrow(syn(&seen, BOB_PORT)));
+    let narrow = |packet: Packet| Packet {
+        id: 0,
+        ..packet.ipv4()
+    };
+    world
+        .uplink(&syn(FROM, PUBLISHED))
+        .reaches_task(BOB_IF, narrow(syn(&seen, BOB_PORT)));
     world
         .task(BOB_IF, &tcp(BOB_PORT, &seen, SYN | ACK).ipv4())
         .leaves_by(UPLINK, tcp(PUBLISHED, FROM, SYN | ACK));
@@ -326,17 +432,33 @@ fn translated_task_exchanges_ipv4_with_ipv6_client() {
     let large = |from: &str, to: &str| udp(from, to).payload(&[7; 2000]);
     let translated = large(&seen, BOB_PORT).ipv4().fragments(1200);
     for (frame, expected) in large(FROM, PUBLISHED).fragments(1200).iter().zip(translated) {
-        world.frame(program::UPLINK_INGRESS, UPLINK, frame).reaches_task(BOB_IF, expected);
+        world
+            .frame(program::UPLINK_INGRESS, UPLINK, frame)
+            .reaches_task(BOB_IF, expected);
     }
-    for (frame, expected) in
-        large(BOB_PORT, &seen).ipv4().fragments(1200).iter().zip(large(PUBLISHED, FROM).fragments(1200))
+    for (frame, expected) in large(BOB_PORT, &seen)
+        .ipv4()
+        .fragments(1200)
+        .iter()
+        .zip(large(PUBLISHED, FROM).fragments(1200))
     {
-        world.frame(program::TASK_EGRESS, BOB_IF, frame).leaves_by(UPLINK, expected);
+        world
+            .frame(program::TASK_EGRESS, BOB_IF, frame)
+            .leaves_by(UPLINK, expected);
     }
 
-    let too_big = world.uplink(&error(CLIENT, NODE, 3, 4, 1280, &tcp(PUBLISHED, FROM, ACK))).bytes_to(BOB_IF);
-    assert_eq!((&too_big[34..36], &too_big[40..42]), (&[3, 4][..], &1252_u16.to_be_bytes()[..]));
+    let too_big = world
+        .uplink(&error(CLIENT, NODE, 3, 4, 1280, &tcp(PUBLISHED, FROM, ACK)))
+        .bytes_to(BOB_IF);
+    assert_eq!(
+        (&too_big[34..36], &too_big[40..42]),
+        (&[3, 4][..], &1252_u16.to_be_bytes()[..])
+    );
     assert_eq!(too_big[54..66], tcp(BOB_PORT, &seen, ACK).ipv4().bytes()[26..38]);
-    world.task(BOB_IF, &udp(BOB_PORT, &format!("{handle}:40001")).ipv4()).dropped(DropReason::Martian);
-    world.uplink(&syn(FROM, PUBLISHED).ipv4()).reaches_task(BOB_IF, syn(FROM, BOB_PORT).ipv4());
+    world
+        .task(BOB_IF, &udp(BOB_PORT, &format!("{handle}:40001")).ipv4())
+        .dropped(DropReason::Martian);
+    world
+        .uplink(&syn(FROM, PUBLISHED).ipv4())
+        .reaches_task(BOB_IF, syn(FROM, BOB_PORT).ipv4());
 }

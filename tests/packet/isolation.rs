@@ -39,10 +39,18 @@ fn traffic_sent_directly_to_isolated_task_is_rejected() {
     let mut world = isolated_world();
     for task in ["10.0.1.11", "10.0.1.20"] {
         let to = format!("{task}:80");
-        for sent in [syn(ANN_PORT, &to), tcp(ANN_PORT, &to, ACK), udp(ANN_PORT, &to), ping("10.0.1.10", task)]
-        {
-            let reply = error(GATEWAY, "10.0.1.10", 3, 13, 0, &sent).generated().smac(sent.dmac);
-            world.task(ANN_IF, &sent).rejected(DropReason::PublishedOnly, ANN_IF, reply);
+        for sent in [
+            syn(ANN_PORT, &to),
+            tcp(ANN_PORT, &to, ACK),
+            udp(ANN_PORT, &to),
+            ping("10.0.1.10", task),
+        ] {
+            let reply = error(GATEWAY, "10.0.1.10", 3, 13, 0, &sent)
+                .generated()
+                .smac(sent.dmac);
+            world
+                .task(ANN_IF, &sent)
+                .rejected(DropReason::PublishedOnly, ANN_IF, reply);
         }
     }
     let sent = udp("10.0.1.20:53", BOB_PORT);
@@ -52,9 +60,13 @@ fn traffic_sent_directly_to_isolated_task_is_rejected() {
 #[test]
 fn isolated_task_is_reachable_through_published_port() {
     let mut world = isolated_world();
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
     let reply = tcp(BOB_PORT, CLIENT, SYN | ACK);
-    world.task(BOB_IF, &reply).leaves_by(UPLINK, tcp(PUBLISHED, CLIENT, SYN | ACK));
+    world
+        .task(BOB_IF, &reply)
+        .leaves_by(UPLINK, tcp(PUBLISHED, CLIENT, SYN | ACK));
 }
 
 #[test]
@@ -62,17 +74,25 @@ fn published_port_is_reachable_from_its_backend_and_from_other_tasks() {
     for interface in [ANN_IF, BOB_IF] {
         let mut world = isolated_world();
         world.enable_egress();
-        let from = if interface == ANN_IF { ANN_PORT } else { "10.0.1.11:40000" };
+        let from = if interface == ANN_IF {
+            ANN_PORT
+        } else {
+            "10.0.1.11:40000"
+        };
         let request = world.task(interface, &syn(from, PUBLISHED));
         assert_eq!(request.output.cb[..2], [5, HOST_IF]);
         let request = request.output.bytes;
-        let received = world.frame(program::LOOPBACK_INGRESS, HOST_IF, &request).bytes_to(BOB_IF);
+        let received = world
+            .frame(program::LOOPBACK_INGRESS, HOST_IF, &request)
+            .bytes_to(BOB_IF);
         let client = std::net::Ipv4Addr::from(<[u8; 4]>::try_from(&received[26..30]).unwrap());
         let port = u16::from_be_bytes([received[34], received[35]]);
         let replied = world.task(BOB_IF, &tcp(BOB_PORT, &format!("{client}:{port}"), SYN | ACK));
         assert_eq!(replied.output.cb[..2], [5, LOOPBACK]);
         let replied = replied.output.bytes;
         let reply = tcp(&format!("{NODE}:8080"), from, SYN | ACK);
-        world.frame(program::LOOPBACK_INGRESS, LOOPBACK, &replied).reaches_task(interface, reply);
+        world
+            .frame(program::LOOPBACK_INGRESS, LOOPBACK, &replied)
+            .reaches_task(interface, reply);
     }
 }

@@ -15,7 +15,10 @@ const BOB_PORT: &str = "10.0.1.11:80";
 const RIA_PORT: &str = "10.0.1.20:80";
 
 fn keep(world: &mut World, address: &str, vip: &str, flags: u32) {
-    let [key, frontend] = [address, vip].map(|address| EndpointKey { vni: BLUE, address: ip(address) });
+    let [key, frontend] = [address, vip].map(|address| EndpointKey {
+        vni: BLUE,
+        address: ip(address),
+    });
     world.put(map::KEPT_ADDRESSES, key, KeptAddress { frontend, flags });
 }
 
@@ -39,23 +42,38 @@ fn connected_to_ria() -> World {
 }
 
 fn connects_to_bob(world: &mut World) {
-    world.task(ANN_IF, &syn(ANN_PORT, RIA_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, RIA_PORT))
+        .reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
-    world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(RIA_PORT, ANN_PORT, SYN | ACK));
+    world
+        .task(BOB_IF, &answer)
+        .reaches_task(ANN_IF, tcp(RIA_PORT, ANN_PORT, SYN | ACK));
     continues_with_bob(world);
 }
 
 fn continues_with_bob(world: &mut World) {
-    world.task(ANN_IF, &tcp(ANN_PORT, RIA_PORT, ACK)).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world
+        .task(ANN_IF, &tcp(ANN_PORT, RIA_PORT, ACK))
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
 }
 
 fn is_refused(world: &mut World, reason: DropReason) {
-    let reset = tcp(RIA_PORT, ANN_PORT, RST | ACK).no_payload().seq(0, 42).generated();
-    world.task(ANN_IF, &syn(ANN_PORT, RIA_PORT).seq(41, 0)).rejected(reason, ANN_IF, reset);
+    let reset = tcp(RIA_PORT, ANN_PORT, RST | ACK)
+        .no_payload()
+        .seq(0, 42)
+        .generated();
+    world
+        .task(ANN_IF, &syn(ANN_PORT, RIA_PORT).seq(41, 0))
+        .rejected(reason, ANN_IF, reset);
 }
 
 fn all_but_syn() -> [Packet; 3] {
-    [tcp(ANN_PORT, RIA_PORT, ACK), udp(ANN_PORT, RIA_PORT), ping("10.0.1.10", "10.0.1.20")]
+    [
+        tcp(ANN_PORT, RIA_PORT, ACK),
+        udp(ANN_PORT, RIA_PORT),
+        ping("10.0.1.10", "10.0.1.20"),
+    ]
 }
 
 #[test]
@@ -77,8 +95,12 @@ fn non_syn_packets_to_address_of_removed_task_are_rejected() {
     let mut world = give_up(World::new());
     world.remove_endpoint(RIA);
     for sent in all_but_syn() {
-        let answer = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent).generated().smac(sent.dmac);
-        world.task(ANN_IF, &sent).rejected(DropReason::NoEndpoint, ANN_IF, answer);
+        let answer = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent)
+            .generated()
+            .smac(sent.dmac);
+        world
+            .task(ANN_IF, &sent)
+            .rejected(DropReason::NoEndpoint, ANN_IF, answer);
     }
     connects_to_bob(&mut world);
 }
@@ -126,6 +148,10 @@ fn connection_redirected_from_old_task_ip_survives_reuse_of_that_ip() {
 #[test]
 fn old_task_address_is_unreachable_from_other_networks() {
     let sent = syn("10.0.1.11:40000", RIA_PORT);
-    let answer = error(GATEWAY, "10.0.1.11", 3, 1, 0, &sent).generated().smac(sent.dmac);
-    give_up(World::new()).task(CID_IF, &sent).rejected(DropReason::NoEndpoint, CID_IF, answer);
+    let answer = error(GATEWAY, "10.0.1.11", 3, 1, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    give_up(World::new())
+        .task(CID_IF, &sent)
+        .rejected(DropReason::NoEndpoint, CID_IF, answer);
 }

@@ -23,7 +23,13 @@ fn verifier_accepts_programs_within_instruction_limit() {
     let mut ebpf = Ebpf::load(&object()).unwrap();
     for name in program::ALL {
         load_unmodified(&mut ebpf, name);
-        let verified = ebpf.program(name).unwrap().info().unwrap().verified_instruction_count().unwrap();
+        let verified = ebpf
+            .program(name)
+            .unwrap()
+            .info()
+            .unwrap()
+            .verified_instruction_count()
+            .unwrap();
         println!("{name}: {verified} instructions verified");
         assert!(
             verified < VERIFIED_LIMIT,
@@ -36,14 +42,23 @@ fn verifier_accepts_programs_within_instruction_limit() {
 
 #[test]
 fn load_error_shows_end_of_verifier_log() {
-    let log =
-        format!("first line\n{}combined stack size of 4 calls is 544. Too large\n", "r0 = 0\n".repeat(100));
+    let log = format!(
+        "first line\n{}combined stack size of 4 calls is 544. Too large\n",
+        "r0 = 0\n".repeat(100)
+    );
     let source = ProgramError::LoadError {
         io_error: std::io::ErrorKind::PermissionDenied.into(),
         verifier_log: aya_obj::VerifierLog::new(log),
     };
-    let message = LoadError::Refused { program: program::TASK_EGRESS, source }.to_string();
-    assert!(message.ends_with("is 544. Too large") && !message.contains("first line"), "{message}");
+    let message = LoadError::Refused {
+        program: program::TASK_EGRESS,
+        source,
+    }
+    .to_string();
+    assert!(
+        message.ends_with("is 544. Too large") && !message.contains("first line"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -59,21 +74,36 @@ fn every_drop_reason_has_a_test() {
         .collect();
     let expected = |reason: &&DropReason| {
         let name = format!("DropReason::{reason:?}");
-        fixtures.match_indices(&name).any(|(at, _)| fixtures[at + name.len()..].starts_with([')', ',']))
+        fixtures
+            .match_indices(&name)
+            .any(|(at, _)| fixtures[at + name.len()..].starts_with([')', ',']))
     };
-    let missed: Vec<_> = DropReason::ALL.iter().filter(|reason| !expected(reason)).collect();
-    assert_eq!(missed, Vec::<&DropReason>::new(), "these drop reasons have no test");
+    let missed: Vec<_> = DropReason::ALL
+        .iter()
+        .filter(|reason| !expected(reason))
+        .collect();
+    assert_eq!(
+        missed,
+        Vec::<&DropReason>::new(),
+        "these drop reasons have no test"
+    );
 }
 
 #[test]
 fn compiled_maps_and_programs_match_abi_definitions() {
     let ebpf = Ebpf::load(&object()).unwrap();
-    let maps: BTreeSet<&str> =
-        ebpf.maps().map(|(name, _)| name).filter(|name| !name.starts_with('.')).collect();
+    let maps: BTreeSet<&str> = ebpf
+        .maps()
+        .map(|(name, _)| name)
+        .filter(|name| !name.starts_with('.'))
+        .collect();
     assert_eq!(maps, BTreeSet::from(map::ALL));
     let programs: BTreeSet<&str> = ebpf.programs().map(|(name, _)| name).collect();
     assert_eq!(
         programs,
-        program::ALL.into_iter().chain([program::UPLINK_XDP, program::UPLINK_XDP_GENERIC]).collect()
+        program::ALL
+            .into_iter()
+            .chain([program::UPLINK_XDP, program::UPLINK_XDP_GENERIC])
+            .collect()
     );
 }

@@ -46,13 +46,19 @@ fn load() -> Loaded {
     let netns = Netns::anonymous().unwrap();
     netns.run(make_interfaces).unwrap();
     let mut loader = EbpfLoader::new();
-    loader.map_max_entries(map::FLOWS, FLOWS_CAPACITY).map_max_entries(map::REQUEST_FLOWS, REQUESTS_CAPACITY);
+    loader
+        .map_max_entries(map::FLOWS, FLOWS_CAPACITY)
+        .map_max_entries(map::REQUEST_FLOWS, REQUESTS_CAPACITY);
     let (shares, slots) = allowance::shares(OPENING_CAPACITY, REQUESTS_CAPACITY);
-    loader.map_max_entries(map::FLOWS_OPENING, OPENING_CAPACITY).map_max_entries(map::EXCESS_ENTRIES, slots);
+    loader
+        .map_max_entries(map::FLOWS_OPENING, OPENING_CAPACITY)
+        .map_max_entries(map::EXCESS_ENTRIES, slots);
     let (object, clock) = (object(), Clock::new());
     let mut ebpf = loader.load(&object).unwrap();
     let mut array: Array<_, Share> = Array::try_from(ebpf.map_mut(map::SHARES).unwrap()).unwrap();
-    (0..).zip(shares).for_each(|(index, share)| array.set(index, share, 0).unwrap());
+    (0..)
+        .zip(shares)
+        .for_each(|(index, share)| array.set(index, share, 0).unwrap());
     let mut programs = HashMap::new();
     for name in program::ALL.into_iter().chain([program::UPLINK_XDP]) {
         let program = if crate::SIMULATE_CLOCK {
@@ -63,7 +69,13 @@ fn load() -> Loaded {
         programs.insert(name, program);
     }
     let tunnel = Tunnel::before(programs[program::OVERLAY_INGRESS].as_fd()).unwrap();
-    Loaded { ebpf, netns, tunnel, clock, programs }
+    Loaded {
+        ebpf,
+        netns,
+        tunnel,
+        clock,
+        programs,
+    }
 }
 
 /// Loads the tc or XDP program `name` as meshd does, so that the program reads the kernel's clock.
@@ -78,16 +90,25 @@ pub fn load_unmodified(ebpf: &mut Ebpf, name: &str) -> OwnedFd {
 
 fn make_interfaces() {
     let ip = |arguments: &str| {
-        let status = std::process::Command::new("ip").args(arguments.split(' ')).status().unwrap();
+        let status = std::process::Command::new("ip")
+            .args(arguments.split(' '))
+            .status()
+            .unwrap();
         assert!(status.success(), "ip {arguments}");
     };
     for index in [2, 4, 6] {
         let (one, other) = (index, index + 1);
-        ip(&format!("link add if{one} index {one} type veth peer name if{other} index {other}"));
+        ip(&format!(
+            "link add if{one} index {one} type veth peer name if{other} index {other}"
+        ));
     }
     // Enable GRO so that the veth registers a receive queue, which an XDP test run needs.
     assert!(
-        std::process::Command::new("ethtool").args(["-K", "if6", "gro", "on"]).status().unwrap().success()
+        std::process::Command::new("ethtool")
+            .args(["-K", "if6", "gro", "on"])
+            .status()
+            .unwrap()
+            .success()
     );
     // Set up the interfaces and routes. The default route uses the uplink. 198.51.100.0/24 is unreachable, and
     // 203.0.113.0/24 is routed through an interface that is not an uplink.
@@ -99,13 +120,19 @@ fn make_interfaces() {
     ip(&format!("route add default via 192.0.2.1 dev if{UPLINK}"));
     // Deliberately add no neighbour entry for the node `PEER2`. Packets for that node are then encapsulated by the
     // kernel's VXLAN device instead of by the eBPF programs.
-    ip(&format!("neighbour add {PEER} lladdr 02:00:00:00:00:12 dev if{UPLINK} nud permanent"));
-    ip(&format!("neighbour add {NEIGHBOUR} lladdr 02:00:00:00:00:99 dev if{UPLINK} nud permanent"));
+    ip(&format!(
+        "neighbour add {PEER} lladdr 02:00:00:00:00:12 dev if{UPLINK} nud permanent"
+    ));
+    ip(&format!(
+        "neighbour add {NEIGHBOUR} lladdr 02:00:00:00:00:99 dev if{UPLINK} nud permanent"
+    ));
     ip("route add unreachable 198.51.100.0/24");
     ip("route add 203.0.113.0/24 dev if4");
     // The same for the IPv6 addresses of `family.rs`.
     std::fs::write(format!("/proc/sys/net/ipv6/conf/if{HOST_IF}/forwarding"), "1").unwrap();
-    ip(&format!("address add 2001:db8:c000:20b::1/56 dev if{UPLINK} nodad"));
+    ip(&format!(
+        "address add 2001:db8:c000:20b::1/56 dev if{UPLINK} nodad"
+    ));
     ip(&format!("route add default via fe80::1 dev if{UPLINK}"));
     ip("route add unreachable 2001:db8:c633:6400::/56");
     ip("route add 2001:db8:cb00:7100::/56 dev if4");

@@ -33,12 +33,16 @@ fn short_ip_header_is_dropped() {
 
 #[test]
 fn packet_with_ip_length_below_header_size_is_dropped() {
-    assert_dropped_after(DropReason::BadLength, |frame| frame[IP + 2..IP + 4].copy_from_slice(&[0, 19]));
+    assert_dropped_after(DropReason::BadLength, |frame| {
+        frame[IP + 2..IP + 4].copy_from_slice(&[0, 19]);
+    });
 }
 
 #[test]
 fn packet_with_ip_length_above_frame_size_is_dropped() {
-    assert_dropped_after(DropReason::BadLength, |frame| frame[IP + 2..IP + 4].copy_from_slice(&[0, 46]));
+    assert_dropped_after(DropReason::BadLength, |frame| {
+        frame[IP + 2..IP + 4].copy_from_slice(&[0, 46]);
+    });
 }
 
 #[test]
@@ -61,7 +65,9 @@ fn tcp_header_longer_than_packet_is_dropped() {
 #[test]
 fn tcp_header_cut_off_by_ip_total_length_is_dropped() {
     // The frame contains the whole TCP header, but the IP total length cuts it short.
-    assert_dropped_after(DropReason::BadTransport, |frame| frame[IP + 2..IP + 4].copy_from_slice(&[0, 36]));
+    assert_dropped_after(DropReason::BadTransport, |frame| {
+        frame[IP + 2..IP + 4].copy_from_slice(&[0, 36]);
+    });
 }
 
 #[test]
@@ -70,7 +76,9 @@ fn udp_packet_with_invalid_length_is_dropped() {
         let mut world = World::new();
         let mut frame = udp("10.0.1.10:40000", "10.0.1.11:80").bytes();
         frame[L4 + 4..L4 + 6].copy_from_slice(&length);
-        world.frame(program::TASK_EGRESS, ANN_IF, &frame).dropped(DropReason::BadTransport);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, &frame)
+            .dropped(DropReason::BadTransport);
     }
 }
 
@@ -80,17 +88,23 @@ fn packet_with_truncated_icmp_header_is_dropped() {
     let mut frame = ping("10.0.1.10", "10.0.1.11").bytes();
     frame.truncate(L4 + 4);
     frame[IP + 2..IP + 4].copy_from_slice(&[0, 24]);
-    world.frame(program::TASK_EGRESS, ANN_IF, &frame).dropped(DropReason::BadTransport);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &frame)
+        .dropped(DropReason::BadTransport);
 }
 
 #[test]
 fn ipv6_from_task_is_dropped() {
-    assert_dropped_after(DropReason::Ipv6, |frame| frame[12..14].copy_from_slice(&[0x86, 0xdd]));
+    assert_dropped_after(DropReason::Ipv6, |frame| {
+        frame[12..14].copy_from_slice(&[0x86, 0xdd]);
+    });
 }
 
 #[test]
 fn unknown_ether_type_is_dropped() {
-    assert_dropped_after(DropReason::EtherType, |frame| frame[12..14].copy_from_slice(&[0x88, 0xcc]));
+    assert_dropped_after(DropReason::EtherType, |frame| {
+        frame[12..14].copy_from_slice(&[0x88, 0xcc]);
+    });
 }
 
 #[test]

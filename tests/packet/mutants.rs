@@ -245,16 +245,34 @@ const MUTANTS: &[Mutant] = &[
 
 /// Bugs that one particular test must detect, as the names of the bug and the test.
 const DETECTORS: [(&str, &str); 7] = [
-    ("egress port treated as foreign", "foreign::egress_flow_keeps_removed_port"),
-    ("absent UDP checksum filled in", "vip::vip_nat_preserves_absent_udp_checksum"),
-    ("no bound on the TCP header", "malformed::tcp_header_longer_than_packet_is_dropped"),
+    (
+        "egress port treated as foreign",
+        "foreign::egress_flow_keeps_removed_port",
+    ),
+    (
+        "absent UDP checksum filled in",
+        "vip::vip_nat_preserves_absent_udp_checksum",
+    ),
+    (
+        "no bound on the TCP header",
+        "malformed::tcp_header_longer_than_packet_is_dropped",
+    ),
     (
         "reverse entry of a live flow overwritten",
         "collisions::direct_connection_gets_new_source_port_if_it_collides_with_vip_flow",
     ),
-    ("internal network allows egress", "egress::internal_network_rejects_egress"),
-    ("source address not checked", "malformed::spoofed_source_address_is_dropped"),
-    ("ports of a first fragment not stored", "fragments::all_fragments_to_vip_reach_backend"),
+    (
+        "internal network allows egress",
+        "egress::internal_network_rejects_egress",
+    ),
+    (
+        "source address not checked",
+        "malformed::spoofed_source_address_is_dropped",
+    ),
+    (
+        "ports of a first fragment not stored",
+        "fragments::all_fragments_to_vip_reach_backend",
+    ),
 ];
 
 #[test]
@@ -270,9 +288,15 @@ fn each_mutation_matches_source_code_exactly_once() {
 #[ignore = "builds the eBPF programs once for each mutant"]
 fn packet_tests_fail_on_every_injected_bug() {
     let folder = Scratch::new();
-    assert!(run_fixtures(&folder.build(None)).failed.is_empty(), "all fixtures should pass without mutants");
-    let missed: Vec<&str> =
-        MUTANTS.iter().filter(|mutant| !is_caught(&folder, mutant)).map(|mutant| mutant.name).collect();
+    assert!(
+        run_fixtures(&folder.build(None)).failed.is_empty(),
+        "all fixtures should pass without mutants"
+    );
+    let missed: Vec<&str> = MUTANTS
+        .iter()
+        .filter(|mutant| !is_caught(&folder, mutant))
+        .map(|mutant| mutant.name)
+        .collect();
     assert_eq!(missed, Vec::<&str>::new(), "no fixture catches these mutants");
 }
 
@@ -282,7 +306,10 @@ fn packet_tests_fail_on_every_injected_bug() {
 /// that test must fail.
 fn is_caught(folder: &Scratch, mutant: &Mutant) -> bool {
     let Tally { passed, failed } = run_fixtures(&folder.build(Some(mutant)));
-    println!("{}: {passed} fixtures pass, and these fail: {failed:?}", mutant.name);
+    println!(
+        "{}: {passed} fixtures pass, and these fail: {failed:?}",
+        mutant.name
+    );
     let mut expected = DETECTORS.iter().filter(|(name, _)| *name == mutant.name);
     (1..passed).contains(&failed.len())
         && expected.all(|(_, fixture)| failed.iter().any(|name| name == fixture))
@@ -298,14 +325,26 @@ struct Tally {
 fn run_fixtures(object: &Path) -> Tally {
     // `/proc/self/exe` refers to the running binary even if a concurrent build has replaced the file.
     let output = Command::new("/proc/self/exe")
-        .args(["--skip", "mutants::", "--skip", "fuzz::", "--skip", "random_packets", "--color", "never"])
+        .args([
+            "--skip",
+            "mutants::",
+            "--skip",
+            "fuzz::",
+            "--skip",
+            "random_packets",
+            "--color",
+            "never",
+        ])
         .env("MESH_EBPF_OBJECT", object)
         .env_remove("MESH_LONG")
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    let ending_in = |end| text.lines().filter_map(move |line| line.strip_prefix("test ")?.strip_suffix(end));
+    let ending_in = |end| {
+        text.lines()
+            .filter_map(move |line| line.strip_prefix("test ")?.strip_suffix(end))
+    };
     Tally {
         passed: ending_in(" ... ok").count(),
         failed: ending_in(" ... FAILED").map(String::from).collect(),
@@ -319,14 +358,21 @@ impl Scratch {
     fn new() -> Self {
         let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let folder = Self(TempDir::new_in(temporary).unwrap());
-        let ebpf = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf").canonicalize().unwrap();
+        let ebpf = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../ebpf")
+            .canonicalize()
+            .unwrap();
         fs::create_dir(folder.programs()).unwrap();
         copy(&ebpf.join("programs/Cargo.lock"), &folder.programs());
         let manifest = fs::read_to_string(ebpf.join("programs/Cargo.toml")).unwrap();
         // Make the copied manifest depend on the original `mesh-abi` crate. A copy of `mesh-abi` would not build,
         // because the crate inherits settings from the workspace.
         let abi = format!("path = \"{}\"", ebpf.join("abi").display());
-        fs::write(folder.programs().join("Cargo.toml"), manifest.replace("path = \"../abi\"", &abi)).unwrap();
+        fs::write(
+            folder.programs().join("Cargo.toml"),
+            manifest.replace("path = \"../abi\"", &abi),
+        )
+        .unwrap();
         // Copy the build directory of the eBPF programs, so that their dependencies need not be compiled again. This
         // test runs as root, so it must not write to the original directory.
         copy(&temporary.with_file_name("ebpf"), folder.0.path());
@@ -339,11 +385,19 @@ impl Scratch {
 
     /// Builds the eBPF programs with the bug in `mutant` injected. Returns the path of the object file.
     fn build(&self, mutant: Option<&Mutant>) -> PathBuf {
-        copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src"), &self.programs());
+        copy(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src"),
+            &self.programs(),
+        );
         if let Some(mutant) = mutant {
             let file = self.programs().join("src").join(mutant.file);
-            fs::write(&file, fs::read_to_string(&file).unwrap().replace(mutant.original, mutant.replacement))
-                .unwrap();
+            fs::write(
+                &file,
+                fs::read_to_string(&file)
+                    .unwrap()
+                    .replace(mutant.original, mutant.replacement),
+            )
+            .unwrap();
         }
         build::compile(&self.programs(), &self.0.path().join("ebpf")).unwrap()
     }
@@ -352,5 +406,12 @@ impl Scratch {
 /// Copies a file or a directory into `folder`. Preserves modification times, because cargo uses them to decide what to
 /// rebuild.
 fn copy(source: &Path, folder: &Path) {
-    assert!(Command::new("cp").arg("-a").args([source, folder]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([source, folder])
+            .status()
+            .unwrap()
+            .success()
+    );
 }

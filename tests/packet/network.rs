@@ -15,7 +15,9 @@ const ANN_MAC: [u8; 6] = [2, 0x42, 10, 0, 1, 10];
 fn tcp_segment_reaches_local_task() {
     let mut world = World::new();
     let sent = tcp("10.0.1.10:40000", "10.0.1.11:80", ACK).dmac(mac(GATEWAY.parse().unwrap()));
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, tcp("10.0.1.10:40000", "10.0.1.11:80", ACK));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, tcp("10.0.1.10:40000", "10.0.1.11:80", ACK));
     world.counted(Path::Local, 1);
 }
 
@@ -53,7 +55,9 @@ fn packet_without_ports_is_forwarded_by_ip_address() {
 fn gateway_answers_ping() {
     let mut world = World::new();
     let reply = pong(GATEWAY, "10.0.1.10");
-    world.task(ANN_IF, &ping("10.0.1.10", GATEWAY)).reaches_task(ANN_IF, reply);
+    world
+        .task(ANN_IF, &ping("10.0.1.10", GATEWAY))
+        .reaches_task(ANN_IF, reply);
     world.counted(Path::Echo, 1);
 }
 
@@ -62,24 +66,38 @@ fn vip_answers_ping() {
     let mut world = World::new();
     world.vip(&[]);
     let reply = pong(VIP, "10.0.1.10");
-    world.task(ANN_IF, &ping("10.0.1.10", VIP)).reaches_task(ANN_IF, reply);
+    world
+        .task(ANN_IF, &ping("10.0.1.10", VIP))
+        .reaches_task(ANN_IF, reply);
 }
 
 #[test]
 fn tcp_connection_to_network_gateway_is_refused() {
     let mut world = World::new();
     let sent = syn("10.0.1.10:40000", "10.0.1.1:22").seq(7, 0);
-    let reply = tcp("10.0.1.1:22", "10.0.1.10:40000", RST | ACK).no_payload().seq(0, 8).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoEndpoint, ANN_IF, reply);
+    let reply = tcp("10.0.1.1:22", "10.0.1.10:40000", RST | ACK)
+        .no_payload()
+        .seq(0, 8)
+        .generated();
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoEndpoint, ANN_IF, reply);
     world.counted(Path::Rejected, 1);
 }
 
 #[test]
 fn packet_to_unassigned_address_is_rejected_with_icmp_host_unreachable() {
     let mut world = World::new();
-    for sent in [syn("10.0.1.10:40000", "10.0.1.77:80"), udp("10.0.1.10:40000", "10.0.1.77:80")] {
-        let reply = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent).generated().smac(sent.dmac);
-        world.task(ANN_IF, &sent).rejected(DropReason::NoEndpoint, ANN_IF, reply);
+    for sent in [
+        syn("10.0.1.10:40000", "10.0.1.77:80"),
+        udp("10.0.1.10:40000", "10.0.1.77:80"),
+    ] {
+        let reply = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent)
+            .generated()
+            .smac(sent.dmac);
+        world
+            .task(ANN_IF, &sent)
+            .rejected(DropReason::NoEndpoint, ANN_IF, reply);
     }
 }
 
@@ -87,8 +105,12 @@ fn packet_to_unassigned_address_is_rejected_with_icmp_host_unreachable() {
 fn ping_to_unassigned_address_returns_host_unreachable() {
     let mut world = World::new();
     let sent = ping("10.0.1.10", "10.0.1.77");
-    let reply = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent).generated().smac(sent.dmac);
-    world.task(ANN_IF, &sent).rejected(DropReason::NoEndpoint, ANN_IF, reply);
+    let reply = error(GATEWAY, "10.0.1.10", 3, 1, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoEndpoint, ANN_IF, reply);
 }
 
 #[test]
@@ -96,7 +118,9 @@ fn external_address_is_unreachable_if_task_has_no_egress() {
     let mut world = World::new();
     let sent = syn("10.0.1.10:40000", "1.1.1.1:443").dmac(mac(GATEWAY.parse().unwrap()));
     let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
-    world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::NoRoute, ANN_IF, reply);
 }
 
 #[test]
@@ -105,15 +129,21 @@ fn task_cannot_reach_address_in_other_network() {
     // Send a datagram to an address that is in use only in another network. No task in the sender's network has that
     // address, so the gateway replies with ICMP host unreachable.
     let sent = udp("10.0.1.11:40000", "10.0.1.10:53");
-    let reply = error(GATEWAY, "10.0.1.11", 3, 1, 0, &sent).generated().smac(sent.dmac);
-    world.task(CID_IF, &sent).rejected(DropReason::NoEndpoint, CID_IF, reply);
+    let reply = error(GATEWAY, "10.0.1.11", 3, 1, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(CID_IF, &sent)
+        .rejected(DropReason::NoEndpoint, CID_IF, reply);
 }
 
 #[test]
 fn multicast_and_broadcast_are_dropped() {
     let mut world = World::new();
     for group in ["224.0.0.251:5353", "255.255.255.255:67", "10.0.1.255:137"] {
-        world.task(ANN_IF, &udp("10.0.1.10:40000", group)).dropped(DropReason::NotUnicast);
+        world
+            .task(ANN_IF, &udp("10.0.1.10:40000", group))
+            .dropped(DropReason::NotUnicast);
     }
 }
 
@@ -123,7 +153,9 @@ fn arp_requests_for_subnet_addresses_and_for_dns_server_are_answered() {
     for target in [GATEWAY, "10.0.1.20", "10.0.1.77", "169.254.53.53"] {
         let request = arp(ANN_MAC, "10.0.1.10", target);
         let reply = arp_reply(ANN_MAC, "10.0.1.10", target);
-        world.frame(program::TASK_EGRESS, ANN_IF, &request).reaches_task(ANN_IF, reply);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, &request)
+            .reaches_task(ANN_IF, reply);
     }
     world.counted(Path::Arp, 4);
 }
@@ -133,7 +165,9 @@ fn arp_probe_is_answered() {
     let mut world = World::new();
     let request = arp(ANN_MAC, "0.0.0.0", "10.0.1.20");
     let reply = arp_reply(ANN_MAC, "0.0.0.0", "10.0.1.20");
-    world.frame(program::TASK_EGRESS, ANN_IF, &request).reaches_task(ANN_IF, reply);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &request)
+        .reaches_task(ANN_IF, reply);
 }
 
 #[test]
@@ -141,7 +175,9 @@ fn arp_request_is_dropped_if_target_is_sender_or_in_another_subnet() {
     let mut world = World::new();
     for target in ["10.0.1.10", "10.0.2.1"] {
         let request = arp(ANN_MAC, "10.0.1.10", target);
-        world.frame(program::TASK_EGRESS, ANN_IF, &request).dropped(DropReason::ArpUnanswered);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, &request)
+            .dropped(DropReason::ArpUnanswered);
     }
 }
 
@@ -149,10 +185,14 @@ fn arp_request_is_dropped_if_target_is_sender_or_in_another_subnet() {
 fn spoofed_arp_request_is_dropped() {
     let mut world = World::new();
     let request = arp(ANN_MAC, "10.0.1.11", "10.0.1.1");
-    world.frame(program::TASK_EGRESS, ANN_IF, &request).dropped(DropReason::SpoofedArp);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &request)
+        .dropped(DropReason::SpoofedArp);
     let mut forged = arp(ANN_MAC, "10.0.1.10", "10.0.1.1");
     forged[22..28].copy_from_slice(&UPLINK_MAC);
-    world.frame(program::TASK_EGRESS, ANN_IF, &forged).dropped(DropReason::SpoofedArp);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &forged)
+        .dropped(DropReason::SpoofedArp);
 }
 
 #[test]
@@ -160,8 +200,12 @@ fn vip_rejects_unsupported_protocols() {
     let mut world = World::new();
     world.vip(&[2]);
     let sent = raw("10.0.1.10", VIP, 132);
-    let reply = error(GATEWAY, "10.0.1.10", 3, 2, 0, &sent).generated().smac(sent.dmac);
-    world.task(ANN_IF, &sent).rejected(DropReason::Protocol, ANN_IF, reply);
+    let reply = error(GATEWAY, "10.0.1.10", 3, 2, 0, &sent)
+        .generated()
+        .smac(sent.dmac);
+    world
+        .task(ANN_IF, &sent)
+        .rejected(DropReason::Protocol, ANN_IF, reply);
 }
 
 #[test]
@@ -170,7 +214,9 @@ fn packet_too_short_for_icmp_error_is_dropped_silently() {
     let mut frame = raw("10.0.1.10", "10.0.1.77", 47).bytes();
     frame.truncate(34);
     frame[16..18].copy_from_slice(&[0, 20]);
-    world.frame(program::TASK_EGRESS, ANN_IF, &frame).dropped(DropReason::Helper);
+    world
+        .frame(program::TASK_EGRESS, ANN_IF, &frame)
+        .dropped(DropReason::Helper);
 }
 
 #[test]
@@ -182,6 +228,9 @@ fn connection_between_tasks_emits_flow_record() {
     assert_eq!(records.len(), 1);
     let fields = (records[0].vni, records[0].backend, records[0].service);
     assert_eq!(fields, (BLUE, BOB, 0));
-    assert_eq!((records[0].kind, records[0].event), (Kind::Direct as u8, Event::New as u8));
+    assert_eq!(
+        (records[0].kind, records[0].event),
+        (Kind::Direct as u8, Event::New as u8)
+    );
     assert_eq!(records[0].original, tuple("10.0.1.10:40000", "10.0.1.11:80"));
 }

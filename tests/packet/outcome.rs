@@ -39,7 +39,8 @@ impl Outcome<'_> {
         if vni != INGRESS_VNI {
             expected[6..12].copy_from_slice(&self.sent[6..12]);
         }
-        self.inner(vni, node).forwarded([4, VXLAN, vni, ip(node).get()], expected)
+        self.inner(vni, node)
+            .forwarded([4, VXLAN, vni, ip(node).get()], expected)
     }
 
     /// Asserts that `expected` was injected into the host's stack on the interface `ifindex`. Returns the frame.
@@ -76,7 +77,11 @@ impl Outcome<'_> {
     /// Asserts that the packet was delivered to the task behind `ifindex`, and returns the frame.
     pub fn bytes_to(self, ifindex: u32) -> Vec<u8> {
         assert_eq!(self.world.new_drops(), [], "the packet was dropped unexpectedly");
-        assert_eq!(self.output.cb, [2, ifindex, 0, 0], "the packet was redirected to the wrong destination");
+        assert_eq!(
+            self.output.cb,
+            [2, ifindex, 0, 0],
+            "the packet was redirected to the wrong destination"
+        );
         self.output.bytes
     }
 
@@ -119,7 +124,8 @@ impl Outcome<'_> {
     /// must have the VNI that is reserved for published-port traffic.
     pub fn rejected_to_tunnel(self, reason: DropReason, node: &str, reply: impl Bytes) {
         assert_eq!(self.world.new_drops(), [reason], "rejected for another reason");
-        self.inner(INGRESS_VNI, node).leaves([4, VXLAN, INGRESS_VNI, ip(node).get()], reply);
+        self.inner(INGRESS_VNI, node)
+            .leaves([4, VXLAN, INGRESS_VNI, ip(node).get()], reply);
     }
 
     fn forwarded(self, words: [u32; 4], expected: impl Bytes) -> Vec<u8> {
@@ -129,8 +135,14 @@ impl Outcome<'_> {
 
     fn leaves(self, words: [u32; 4], expected: impl Bytes) -> Vec<u8> {
         assert_eq!(self.output.result, 7, "not redirected: {:?}", self.output.cb);
-        assert_eq!(self.output.cb, words, "the packet was redirected to the wrong destination");
-        assert_same_frame(&with_task_mac(words[1], expected.bytes(), RECEIVER), &self.output.bytes);
+        assert_eq!(
+            self.output.cb, words,
+            "the packet was redirected to the wrong destination"
+        );
+        assert_same_frame(
+            &with_task_mac(words[1], expected.bytes(), RECEIVER),
+            &self.output.bytes,
+        );
         self.output.bytes
     }
 }
@@ -144,12 +156,22 @@ fn without_macs(mut expected: Vec<u8>, actual: &[u8]) -> Vec<u8> {
 
 fn assert_same_frame(expected: &[u8], actual: &[u8]) {
     let text = |bytes: &[u8]| {
-        let hex = |chunk: &[u8]| chunk.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
+        let hex = |chunk: &[u8]| {
+            chunk
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
         let mut parts = vec![hex(&bytes[..14.min(bytes.len())])];
         parts.extend(bytes[14.min(bytes.len())..].chunks(20).map(hex));
         parts
     };
-    assert_eq!(text(expected), text(actual), "frames differ (left is expected, right is actual)");
+    assert_eq!(
+        text(expected),
+        text(actual),
+        "frames differ (left is expected, right is actual)"
+    );
 }
 
 /// A value that can be converted to the bytes of a frame, so that a test can compare it with the actual frame.

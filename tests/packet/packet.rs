@@ -27,10 +27,31 @@ pub struct Packet {
 
 #[derive(Debug, Clone)]
 pub enum Body {
-    Tcp { sport: u16, dport: u16, seq: u32, ack: u32, flags: u8, options: Vec<u8>, payload: Vec<u8> },
-    Udp { sport: u16, dport: u16, checksum: bool, payload: Vec<u8> },
-    Icmp { kind: u8, code: u8, rest: [u8; 4], payload: Vec<u8> },
-    Raw { protocol: u8, bytes: Vec<u8> },
+    Tcp {
+        sport: u16,
+        dport: u16,
+        seq: u32,
+        ack: u32,
+        flags: u8,
+        options: Vec<u8>,
+        payload: Vec<u8>,
+    },
+    Udp {
+        sport: u16,
+        dport: u16,
+        checksum: bool,
+        payload: Vec<u8>,
+    },
+    Icmp {
+        kind: u8,
+        code: u8,
+        rest: [u8; 4],
+        payload: Vec<u8>,
+    },
+    Raw {
+        protocol: u8,
+        bytes: Vec<u8>,
+    },
 }
 
 pub fn mac(address: Ipv4Addr) -> [u8; 6] {
@@ -44,17 +65,36 @@ fn at(text: &str) -> SocketAddrV4 {
 
 fn new(src: Ipv4Addr, dst: Ipv4Addr, body: Body) -> Packet {
     let ipv6 = (is_ipv6() && !(is_task(src) && is_task(dst))).then(|| [src, dst].map(to_ipv6));
-    let [smac, dmac] =
-        ipv6.map_or([src, dst], |both| both.map(|it| settings().short_form(it.into()))).map(mac);
-    Packet { smac, dmac, src, dst, ipv6, id: 0x1234, fragment: 0x4000, ttl: 63, options: vec![], body }
+    let [smac, dmac] = ipv6
+        .map_or([src, dst], |both| both.map(|it| settings().short_form(it.into())))
+        .map(mac);
+    Packet {
+        smac,
+        dmac,
+        src,
+        dst,
+        ipv6,
+        id: 0x1234,
+        fragment: 0x4000,
+        ttl: 63,
+        options: vec![],
+        body,
+    }
 }
 
 /// Builds a TCP segment between two socket addresses such as `10.0.1.10:40000`.
 pub fn tcp(from: &str, to: &str, flags: u8) -> Packet {
     let (from, to) = (at(from), at(to));
     let (sport, dport) = (from.port(), to.port());
-    let body =
-        Body::Tcp { sport, dport, seq: 1000, ack: 1001, flags, options: vec![], payload: b"hello".to_vec() };
+    let body = Body::Tcp {
+        sport,
+        dport,
+        seq: 1000,
+        ack: 1001,
+        flags,
+        options: vec![],
+        payload: b"hello".to_vec(),
+    };
     new(*from.ip(), *to.ip(), body)
 }
 
@@ -75,19 +115,33 @@ pub fn clamped(from: &str, to: &str) -> Packet {
 
 pub fn udp(from: &str, to: &str) -> Packet {
     let (from, to) = (at(from), at(to));
-    let body =
-        Body::Udp { sport: from.port(), dport: to.port(), checksum: true, payload: b"question".to_vec() };
+    let body = Body::Udp {
+        sport: from.port(),
+        dport: to.port(),
+        checksum: true,
+        payload: b"question".to_vec(),
+    };
     new(*from.ip(), *to.ip(), body)
 }
 
 pub fn ping(from: &str, to: &str) -> Packet {
-    let body = Body::Icmp { kind: 8, code: 0, rest: [0, 7, 0, 1], payload: b"ping ping".to_vec() };
+    let body = Body::Icmp {
+        kind: 8,
+        code: 0,
+        rest: [0, 7, 0, 1],
+        payload: b"ping ping".to_vec(),
+    };
     new(from.parse().unwrap(), to.parse().unwrap(), body)
 }
 
 /// Builds the echo reply that matches [`ping`].
 pub fn pong(from: &str, to: &str) -> Packet {
-    let body = Body::Icmp { kind: 0, code: 0, rest: [0, 7, 0, 1], payload: b"ping ping".to_vec() };
+    let body = Body::Icmp {
+        kind: 0,
+        code: 0,
+        rest: [0, 7, 0, 1],
+        payload: b"ping ping".to_vec(),
+    };
     new(from.parse().unwrap(), to.parse().unwrap(), body)
 }
 
@@ -96,13 +150,28 @@ pub fn pong(from: &str, to: &str) -> Packet {
 pub fn error(from: &str, to: &str, kind: u8, code: u8, mtu: u16, about: &Packet) -> Packet {
     let [high, low] = mtu.to_be_bytes();
     let quote = about.bytes()[14..if about.ipv6.is_some() { 70 } else { 42 }].to_vec();
-    let body = Body::Icmp { kind, code, rest: [0, 0, high, low], payload: quote };
+    let body = Body::Icmp {
+        kind,
+        code,
+        rest: [0, 0, high, low],
+        payload: quote,
+    };
     let [from, to] = [from, to].map(|address| address.parse().unwrap());
-    Packet { ipv6: about.ipv6.map(|_| [from, to].map(to_ipv6)), ..new(from, to, body) }
+    Packet {
+        ipv6: about.ipv6.map(|_| [from, to].map(to_ipv6)),
+        ..new(from, to, body)
+    }
 }
 
 pub fn raw(from: &str, to: &str, protocol: u8) -> Packet {
-    new(from.parse().unwrap(), to.parse().unwrap(), Body::Raw { protocol, bytes: vec![0xab; 24] })
+    new(
+        from.parse().unwrap(),
+        to.parse().unwrap(),
+        Body::Raw {
+            protocol,
+            bytes: vec![0xab; 24],
+        },
+    )
 }
 
 impl Packet {
@@ -125,12 +194,20 @@ impl Packet {
 
     /// Makes this an IPv6 packet between two addresses.
     pub fn between(self, src: &str, dst: &str) -> Self {
-        Self { ipv6: Some([src, dst].map(|address| address.parse().unwrap())), ..self }
+        Self {
+            ipv6: Some([src, dst].map(|address| address.parse().unwrap())),
+            ..self
+        }
     }
 
     /// Makes this an IPv4 packet in both runs of a test.
     pub fn ipv4(self) -> Self {
-        Self { ipv6: None, smac: mac(self.src), dmac: mac(self.dst), ..self }
+        Self {
+            ipv6: None,
+            smac: mac(self.src),
+            dmac: mac(self.dst),
+            ..self
+        }
     }
 
     pub fn may_fragment(mut self) -> Self {
@@ -207,7 +284,15 @@ impl Packet {
     fn transport(&self) -> Vec<u8> {
         let mut bytes = vec![];
         let checksum_offset = match &self.body {
-            Body::Tcp { sport, dport, seq, ack, flags, options, payload } => {
+            Body::Tcp {
+                sport,
+                dport,
+                seq,
+                ack,
+                flags,
+                options,
+                payload,
+            } => {
                 bytes.extend([sport.to_be_bytes(), dport.to_be_bytes()].concat());
                 bytes.extend([seq.to_be_bytes(), ack.to_be_bytes()].concat());
                 let words = u8::try_from(5 + options.len() / 4).unwrap();
@@ -218,15 +303,29 @@ impl Packet {
                 bytes.extend(payload);
                 Some(16)
             }
-            Body::Udp { sport, dport, checksum, payload } => {
+            Body::Udp {
+                sport,
+                dport,
+                checksum,
+                payload,
+            } => {
                 let length = u16::try_from(8 + payload.len()).unwrap();
                 bytes.extend([sport.to_be_bytes(), dport.to_be_bytes(), length.to_be_bytes()].concat());
                 bytes.extend([0, 0]);
                 bytes.extend(payload);
                 checksum.then_some(6)
             }
-            Body::Icmp { kind, code, rest, payload } => {
-                bytes.extend(if self.ipv6.is_some() { icmpv6(*kind, *code) } else { [*kind, *code] });
+            Body::Icmp {
+                kind,
+                code,
+                rest,
+                payload,
+            } => {
+                bytes.extend(if self.ipv6.is_some() {
+                    icmpv6(*kind, *code)
+                } else {
+                    [*kind, *code]
+                });
                 bytes.extend([0, 0]);
                 bytes.extend(rest);
                 bytes.extend(payload);
@@ -273,12 +372,26 @@ impl Packet {
         let (mut next_header, mut extension) = (self.protocol(), Vec::new());
         if fragment & 0x3fff != 0 {
             let offset = fragment << 3 | fragment >> 13 & 1;
-            extension = [[next_header, 0], offset.to_be_bytes(), [0, 0], self.id.to_be_bytes()].concat();
+            extension = [
+                [next_header, 0],
+                offset.to_be_bytes(),
+                [0, 0],
+                self.id.to_be_bytes(),
+            ]
+            .concat();
             next_header = 44;
         }
         let length = u16::try_from(extension.len() + part.len()).unwrap().to_be_bytes();
         let fixed = [[0x86, 0xdd], [0x60, 0], [0, 0], length, [next_header, self.ttl]].concat();
-        [&self.dmac[..], &self.smac[..], &fixed, &self.addresses(), &extension, part].concat()
+        [
+            &self.dmac[..],
+            &self.smac[..],
+            &fixed,
+            &self.addresses(),
+            &extension,
+            part,
+        ]
+        .concat()
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -290,7 +403,10 @@ impl Packet {
     pub fn fragments(&self, first: usize) -> [Vec<u8>; 2] {
         let whole = self.transport();
         let offset = u16::try_from(first / 8).unwrap();
-        [self.frame(0x2000, &whole[..first]), self.frame(offset, &whole[first..])]
+        [
+            self.frame(0x2000, &whole[..first]),
+            self.frame(offset, &whole[first..]),
+        ]
     }
 }
 
@@ -328,7 +444,13 @@ pub fn arp(smac: [u8; 6], sender: &str, target: &str) -> Vec<u8> {
 /// Builds the ARP reply that `requester` should receive after asking for the MAC address of `target`.
 pub fn arp_reply(requester: [u8; 6], requester_address: &str, target: &str) -> Vec<u8> {
     let found = mac(target.parse().unwrap());
-    arp_frame(requester, found, 2, (found, target), (requester, requester_address))
+    arp_frame(
+        requester,
+        found,
+        2,
+        (found, target),
+        (requester, requester_address),
+    )
 }
 
 fn arp_frame(
@@ -340,5 +462,15 @@ fn arp_frame(
 ) -> Vec<u8> {
     let octets = |text: &str| text.parse::<Ipv4Addr>().unwrap().octets();
     let head = [0, 1, 8, 0, 6, 4, 0, operation];
-    [&dmac[..], &smac, &[8, 6], &head, &sender.0, &octets(sender.1), &target.0, &octets(target.1)].concat()
+    [
+        &dmac[..],
+        &smac,
+        &[8, 6],
+        &head,
+        &sender.0,
+        &octets(sender.1),
+        &target.0,
+        &octets(target.1),
+    ]
+    .concat()
 }

@@ -64,7 +64,20 @@ impl Outcome<'_> {
 /// Returns whether `policy_verdict`, which `meshctl explain` runs, allows the connection.
 fn explained(world: &World, connection: &Connection) -> bool {
     connection.queries(&settings()).iter().all(
-        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol, service, ends })| {
+        |(
+            _,
+            PolicyQuery {
+                endpoint,
+                caller,
+                src,
+                dst,
+                scope,
+                port,
+                protocol,
+                service,
+                ends,
+            },
+        )| {
             let words = [*endpoint, *caller, src.raw(), dst.raw(), *scope].map(u32::to_ne_bytes);
             let halves = [*port, *protocol].map(u16::to_ne_bytes);
             let frame = [
@@ -72,11 +85,17 @@ fn explained(world: &World, connection: &Connection) -> bool {
                 words.as_flattened(),
                 halves.as_flattened(),
                 service.map(u64::to_ne_bytes).as_flattened(),
-                [ends.outside, ends.node].map(|end| Ipv6Addr::from(end).octets()).as_flattened(),
+                [ends.outside, ends.node]
+                    .map(|end| Ipv6Addr::from(end).octets())
+                    .as_flattened(),
             ]
             .concat();
-            let output =
-                test_run(world.loaded.program(program::POLICY_VERDICT), Context::default(), &frame).unwrap();
+            let output = test_run(
+                world.loaded.program(program::POLICY_VERDICT),
+                Context::default(),
+                &frame,
+            )
+            .unwrap();
             assert_ne!(output.result.cast_unsigned(), UNKNOWN_ENDPOINT);
             output.result.cast_unsigned() != DENIED
         },
@@ -88,7 +107,10 @@ fn denied_caller_gets_an_error_and_creates_no_state() {
     let mut world = guarded(&[(Label::Allow, "app:443")]);
     for to in [BOB_PORT, "10.0.1.100:80"] {
         let outcome = world.task(ANN_IF, &syn(ANN_PORT, to));
-        assert_eq!((&outcome.output.cb[..2], outcome.output.bytes[47]), (&[2, ANN_IF][..], RST | ACK));
+        assert_eq!(
+            (&outcome.output.cb[..2], outcome.output.bytes[47]),
+            (&[2, ANN_IF][..], RST | ACK)
+        );
         outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
     }
     for packet in [syn(RIA_PORT, BOB_PORT), udp(RIA_PORT, BOB_PORT)] {
@@ -101,8 +123,15 @@ fn denied_caller_gets_an_error_and_creates_no_state() {
         outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
     }
     assert_eq!(world.flows(), (0, 0));
-    let records: Vec<_> = world.records().iter().map(|record| (record.event, record.reason)).collect();
-    assert_eq!(records, [(Event::Dropped as u8, DropReason::PolicyAllow as u8); 4]);
+    let records: Vec<_> = world
+        .records()
+        .iter()
+        .map(|record| (record.event, record.reason))
+        .collect();
+    assert_eq!(
+        records,
+        [(Event::Dropped as u8, DropReason::PolicyAllow as u8); 4]
+    );
 }
 
 #[test]
@@ -112,10 +141,17 @@ fn audit_mode_reports_violation_but_delivers_packet() {
     policy.lists[0].audit = true;
     world.guard(BOB, &policy);
     // The second packet is not a SYN. It simulates a connection that was opened before the policy was applied.
-    for packet in [syn(RIA_PORT, BOB_PORT), tcp("10.0.1.20:40001", BOB_PORT, ACK).payload(b"data")] {
+    for packet in [
+        syn(RIA_PORT, BOB_PORT),
+        tcp("10.0.1.20:40001", BOB_PORT, ACK).payload(b"data"),
+    ] {
         from_ria(&mut world, packet).bytes_to(BOB_IF);
         assert_eq!(
-            world.records().iter().map(|record| record.event).collect::<Vec<_>>(),
+            world
+                .records()
+                .iter()
+                .map(|record| record.event)
+                .collect::<Vec<_>>(),
             [Event::Audited as u8]
         );
     }
@@ -127,17 +163,31 @@ fn packets_other_than_syn_do_not_bypass_the_rules() {
     for (from, address) in [(ANN_PORT, "10.0.1.10"), (RIA_PORT, "10.0.1.20")] {
         let unrelated = error(address, "10.0.1.11", 3, 3, 0, &udp(BOB_PORT, from));
         let flags = [ACK, SYN | ACK, RST, 0].map(|flags| tcp(from, BOB_PORT, flags));
-        for packet in flags.into_iter().chain([unrelated, raw(address, "10.0.1.11", 132)]) {
-            let outcome =
-                if from == ANN_PORT { world.task(ANN_IF, &packet) } else { from_ria(&mut world, packet) };
+        for packet in flags
+            .into_iter()
+            .chain([unrelated, raw(address, "10.0.1.11", 132)])
+        {
+            let outcome = if from == ANN_PORT {
+                world.task(ANN_IF, &packet)
+            } else {
+                from_ria(&mut world, packet)
+            };
             outcome.kept_from(BOB_IF, DropReason::PolicyAllow);
         }
     }
-    for fragment in udp(RIA_PORT, BOB_PORT).payload(&[0; 64]).smac(task_mac(RIA)).fragments(32) {
-        world.tunnel_frame(BLUE, PEER, &fragment).kept_from(BOB_IF, DropReason::PolicyAllow);
+    for fragment in udp(RIA_PORT, BOB_PORT)
+        .payload(&[0; 64])
+        .smac(task_mac(RIA))
+        .fragments(32)
+    {
+        world
+            .tunnel_frame(BLUE, PEER, &fragment)
+            .kept_from(BOB_IF, DropReason::PolicyAllow);
     }
     for fragment in udp(ANN_PORT, BOB_PORT).payload(&[0; 64]).fragments(32) {
-        world.frame(program::TASK_EGRESS, ANN_IF, &fragment).kept_from(BOB_IF, DropReason::PolicyAllow);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, &fragment)
+            .kept_from(BOB_IF, DropReason::PolicyAllow);
     }
 }
 
@@ -148,8 +198,12 @@ fn deny_all_task_receives_only_replies_to_its_own_requests() {
     from_ria(&mut world, tcp(RIA_PORT, BOB_PORT, SYN | ACK)).bytes_to(BOB_IF);
     from_ria(&mut world, syn(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
     world.task(BOB_IF, &syn(BOB_PORT, ANN_PORT)).bytes_to(ANN_IF);
-    world.task(ANN_IF, &tcp(ANN_PORT, BOB_PORT, SYN | ACK)).bytes_to(BOB_IF);
-    world.task(ANN_IF, &syn(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world
+        .task(ANN_IF, &tcp(ANN_PORT, BOB_PORT, SYN | ACK))
+        .bytes_to(BOB_IF);
+    world
+        .task(ANN_IF, &syn(ANN_PORT, BOB_PORT))
+        .kept_from(BOB_IF, DropReason::PolicyAllow);
 
     let request = udp(BOB_PORT, RIA_PORT);
     world.task(BOB_IF, &request).redirected();
@@ -172,12 +226,16 @@ fn task_with_reused_address_does_not_inherit_access() {
     // A new remote task reuses the address of `RIA`. Its packets must be dropped both before and after this node learns
     // of the task.
     let from_new = |packet: Packet| packet.smac(task_mac(NEW));
-    world.tunnel(BLUE, PEER, &from_new(syn(RIA_PORT, BOB_PORT))).dropped(DropReason::SourceElsewhere);
+    world
+        .tunnel(BLUE, PEER, &from_new(syn(RIA_PORT, BOB_PORT)))
+        .dropped(DropReason::SourceElsewhere);
     let old = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &RIA).unwrap();
     world.remove_endpoint(RIA);
     world.endpoint(Endpoint { id: NEW, ..old });
     world.set_service(NEW, "intruder", 0);
-    world.tunnel(BLUE, PEER, &from_new(udp(RIA_PORT, BOB_PORT))).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world
+        .tunnel(BLUE, PEER, &from_new(udp(RIA_PORT, BOB_PORT)))
+        .kept_from(BOB_IF, DropReason::PolicyAllow);
 }
 
 #[test]
@@ -189,7 +247,9 @@ fn task_with_reused_address_gets_no_replies_meant_for_old_task() {
     let old = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &BOB).unwrap();
     world.remove_endpoint(BOB);
     world.endpoint(Endpoint { id: 77, ..old });
-    world.task(ANN_IF, &udp(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world
+        .task(ANN_IF, &udp(ANN_PORT, BOB_PORT))
+        .kept_from(BOB_IF, DropReason::PolicyAllow);
     from_ria(&mut world, udp(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
 }
 
@@ -199,9 +259,13 @@ fn allowed_caller_cannot_forge_icmp_errors_about_other_flows() {
     let about = |quoted: Packet| error("10.0.1.10", "10.0.1.11", 3, 4, 600, &quoted);
     let [first, _] = about(udp(BOB_PORT, RIA_PORT)).fragments(8);
     for frame in [first, about(udp(BOB_PORT, RIA_PORT).ip_options()).bytes()] {
-        world.frame(program::TASK_EGRESS, ANN_IF, &frame).dropped(DropReason::SpoofedAddress);
+        world
+            .frame(program::TASK_EGRESS, ANN_IF, &frame)
+            .dropped(DropReason::SpoofedAddress);
     }
-    world.task(ANN_IF, &about(raw("10.0.1.11", "10.0.1.10", 132))).bytes_to(BOB_IF);
+    world
+        .task(ANN_IF, &about(raw("10.0.1.11", "10.0.1.10", 132)))
+        .bytes_to(BOB_IF);
 }
 
 #[test]
@@ -241,10 +305,16 @@ fn new_rule_blocks_open_flows_in_both_directions() {
         for packet in data {
             for to in [ANN_PORT, RIA_PORT] {
                 let outcome = world.task(BOB_IF, &packet(BOB_PORT, to));
-                assert_eq!(outcome.output.cb[..2], [2, BOB_IF], "the server should get an error");
+                assert_eq!(
+                    outcome.output.cb[..2],
+                    [2, BOB_IF],
+                    "the server should get an error"
+                );
                 outcome.kept_from(ANN_IF, DropReason::PolicyAllow);
             }
-            world.task(ANN_IF, &packet(ANN_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
+            world
+                .task(ANN_IF, &packet(ANN_PORT, BOB_PORT))
+                .kept_from(BOB_IF, DropReason::PolicyAllow);
             from_ria(&mut world, packet(RIA_PORT, BOB_PORT)).kept_from(BOB_IF, DropReason::PolicyAllow);
         }
     }
@@ -263,11 +333,18 @@ fn published(labels: &[(Label, &str)], backend: u32) -> World {
 #[test]
 fn denied_client_is_dropped_silently_on_ingress_and_backend_nodes() {
     for backend in [BOB, RIA] {
-        let mut world = published(&[(Label::Clients, "203.0.113.0/29, 203.0.113.0/24:80/udp")], backend);
+        let mut world = published(
+            &[(Label::Clients, "203.0.113.0/29, 203.0.113.0/24:80/udp")],
+            backend,
+        );
         for packet in [syn(CLIENT, PUBLISHED), tcp(CLIENT, PUBLISHED, ACK)] {
             world.uplink(&packet).dropped(DropReason::PolicyClients);
             world
-                .tunnel(INGRESS_VNI, PEER, &syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB)))
+                .tunnel(
+                    INGRESS_VNI,
+                    PEER,
+                    &syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(BOB)),
+                )
                 .dropped(DropReason::PolicyClients);
         }
         assert_eq!(world.flows(), (0, 0));
@@ -282,7 +359,9 @@ fn revoked_client_is_blocked_in_both_directions() {
     world.uplink(&udp(CLIENT, PUBLISHED)).bytes_to(BOB_IF);
     world.task(BOB_IF, &udp(BOB_PORT, CLIENT)).redirected();
     world.guard(BOB, &policy_of(1, "db", &[(Label::Clients, "none")]));
-    world.uplink(&udp(CLIENT, PUBLISHED)).dropped(DropReason::PolicyClients);
+    world
+        .uplink(&udp(CLIENT, PUBLISHED))
+        .dropped(DropReason::PolicyClients);
     let outcome = world.task(BOB_IF, &udp(BOB_PORT, CLIENT));
     assert_eq!(outcome.output.cb[..2], [2, BOB_IF]);
     assert_eq!(world.new_drops(), [DropReason::PolicyClients]);
@@ -291,15 +370,23 @@ fn revoked_client_is_blocked_in_both_directions() {
 #[test]
 fn task_cannot_bypass_allow_rules_through_published_port() {
     let mut world = published(&[(Label::Allow, "/*"), (Label::Clients, "192.0.2.0/24")], BOB);
-    world.uplink(&syn("192.0.2.200:40000", PUBLISHED)).bytes_to(BOB_IF);
-    world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
+    world
+        .uplink(&syn("192.0.2.200:40000", PUBLISHED))
+        .bytes_to(BOB_IF);
+    world
+        .uplink(&syn("192.0.2.12:14000", PUBLISHED))
+        .kept_from(BOB_IF, DropReason::PolicyAllow);
     for (from, arrives) in [
         ("169.254.53.55:14000", false),
         ("192.0.2.11:14000", false),
         ("192.0.2.13:14000", false),
         ("192.0.2.12:40000", true),
     ] {
-        let outcome = world.tunnel(INGRESS_VNI, PEER, &syn(from, "192.0.2.12:8080").dmac(request_mac(BOB)));
+        let outcome = world.tunnel(
+            INGRESS_VNI,
+            PEER,
+            &syn(from, "192.0.2.12:8080").dmac(request_mac(BOB)),
+        );
         assert_eq!(outcome.output.cb[..2] == [2, BOB_IF], arrives, "{from}");
     }
 }
@@ -307,24 +394,42 @@ fn task_cannot_bypass_allow_rules_through_published_port() {
 #[test]
 fn tunnel_reaches_loopback_port_only_for_loopback_clients() {
     let mut world = published(&[], BOB);
-    world.change_ports(|port| Frontend { flags: LOOPBACK_ONLY, ..port });
+    world.change_ports(|port| Frontend {
+        flags: LOOPBACK_ONLY,
+        ..port
+    });
     let request = |from: &str| syn(from, "192.0.2.12:8080").dmac(request_mac(BOB));
     for from in [CLIENT, "192.0.2.12:40000", "169.254.53.55:14000"] {
-        world.tunnel(INGRESS_VNI, PEER, &request(from)).dropped(DropReason::UnknownPublished);
+        world
+            .tunnel(INGRESS_VNI, PEER, &request(from))
+            .dropped(DropReason::UnknownPublished);
     }
-    world.tunnel(INGRESS_VNI, PEER, &request("169.254.53.54:40000")).bytes_to(BOB_IF);
+    world
+        .tunnel(INGRESS_VNI, PEER, &request("169.254.53.54:40000"))
+        .bytes_to(BOB_IF);
 }
 
 #[test]
 fn host_packet_on_task_veth_is_dropped() {
     let frame = udp(ANN_PORT, BOB_PORT).bytes();
-    World::new().frame(program::TASK_INGRESS, BOB_IF, &frame).dropped(DropReason::HostToTask);
+    World::new()
+        .frame(program::TASK_INGRESS, BOB_IF, &frame)
+        .dropped(DropReason::HostToTask);
 }
 
 /// Records that the service with policy 1 publishes the TCP port `port` at another node's `address`.
 fn guard_port(world: &mut World, address: &str, port: u16) {
-    let address = if matches!(address, "0.0.0.0" | "255.255.255.255") { ip(address) } else { short(address) };
-    let key = PublishedKey { address, port: Be16::new(port), protocol: TCP, reserved: 0 };
+    let address = if matches!(address, "0.0.0.0" | "255.255.255.255") {
+        ip(address)
+    } else {
+        short(address)
+    };
+    let key = PublishedKey {
+        address,
+        port: Be16::new(port),
+        protocol: TCP,
+        reserved: 0,
+    };
     world.put(map::GUARDED_PORTS, key, 1_u64);
 }
 
@@ -346,12 +451,22 @@ fn task_is_refused_at_every_address_of_another_node() {
         ("9.9.9.9:768", false),
         ("8.8.8.8:767", false),
     ] {
-        assert_eq!(world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF], refused, "{to}");
-        assert_eq!(world.new_drops(), Vec::from_iter(refused.then_some(DropReason::PolicyAllow)));
+        assert_eq!(
+            world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF],
+            refused,
+            "{to}"
+        );
+        assert_eq!(
+            world.new_drops(),
+            Vec::from_iter(refused.then_some(DropReason::PolicyAllow))
+        );
     }
     // A reported IPv4 address has no effect on an outside client that has this address. An IPv6 address counts as a node.
     world.uplink(&syn("9.9.9.9:40000", PUBLISHED));
-    assert_eq!(world.new_drops(), Vec::from_iter(family::is_ipv6().then_some(DropReason::PolicyAllow)));
+    assert_eq!(
+        world.new_drops(),
+        Vec::from_iter(family::is_ipv6().then_some(DropReason::PolicyAllow))
+    );
     world.uplink(&syn("8.8.8.8:40000", PUBLISHED)).redirected();
 }
 
@@ -362,8 +477,13 @@ fn audit_mode_counts_task_once_on_its_own_node() {
     policy.lists[0].audit = true;
     world.guard(BOB, &policy);
     guard_port(&mut world, "9.9.9.9", 8080);
-    let audited =
-        |world: &mut World| world.records().iter().filter(|it| it.event == Event::Audited as u8).count();
+    let audited = |world: &mut World| {
+        world
+            .records()
+            .iter()
+            .filter(|it| it.event == Event::Audited as u8)
+            .count()
+    };
     world.task(BOB_IF, &syn(BOB_PORT, "9.9.9.9:8080")).redirected();
     assert_eq!(audited(&mut world), 1);
     for (from, expected) in [("192.0.2.12:14000", 0), ("192.0.2.12:40000", 1)] {
@@ -375,20 +495,45 @@ fn audit_mode_counts_task_once_on_its_own_node() {
 #[test]
 fn reported_address_affects_clients_only_after_proof() {
     let mut world = published(&[(Label::Allow, "none")], BOB);
-    world.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 0, flags: UNPROVEN });
-    world.put(map::PROBED_PEERS, ip(PEER), ProbedPeer { token: 7, answers: 0 });
+    world.put(
+        map::PEERS,
+        ip(PEER),
+        Peer {
+            tunnel_mtu: 0,
+            flags: UNPROVEN,
+        },
+    );
+    world.put(
+        map::PROBED_PEERS,
+        ip(PEER),
+        ProbedPeer {
+            token: 7,
+            ..ProbedPeer::default()
+        },
+    );
     let forwarded = |from| syn(from, "192.0.2.12:8080").dmac(request_mac(BOB));
     world.uplink(&syn("192.0.2.12:14000", PUBLISHED)).bytes_to(BOB_IF);
-    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded(CLIENT)).bytes_to(BOB_IF);
+    world
+        .tunnel(INGRESS_VNI, "192.0.2.13", &forwarded(CLIENT))
+        .bytes_to(BOB_IF);
     world.uplink(&udp("192.0.2.12:7946", "192.0.2.11:40000").payload(&7_u64.to_ne_bytes()));
-    world.uplink(&syn("192.0.2.12:14001", PUBLISHED)).kept_from(BOB_IF, DropReason::PolicyAllow);
-    world.tunnel(INGRESS_VNI, "192.0.2.13", &forwarded("203.0.113.9:40001")).dropped(DropReason::TunnelMark);
+    world
+        .uplink(&syn("192.0.2.12:14001", PUBLISHED))
+        .kept_from(BOB_IF, DropReason::PolicyAllow);
+    world
+        .tunnel(INGRESS_VNI, "192.0.2.13", &forwarded("203.0.113.9:40001"))
+        .dropped(DropReason::TunnelMark);
 }
 
 /// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.
 pub fn resolve(world: &mut World, name: &str, address: &str) -> ResolvedKey {
-    let (key, mut value) =
-        (ResolvedKey { policy: 1, address: family::address(address).into() }, ResolvedNames::default());
+    let (key, mut value) = (
+        ResolvedKey {
+            policy: 1,
+            address: family::address(address).into(),
+        },
+        ResolvedNames::default(),
+    );
     value.names[3] = peer_key(&domain_key(name.rsplit('.').map(str::as_bytes)));
     world.put(map::RESOLVED_ADDRESSES, key, value);
     key
@@ -414,9 +559,17 @@ fn egress_is_limited_to_subnets_and_resolved_names() {
     ] {
         let outcome = world.task(BOB_IF, &syn(BOB_PORT, &format!("{address}:{port}")));
         assert_eq!(outcome.output.cb[..2] != [2, BOB_IF], allowed, "{address}:{port}");
-        assert_eq!(world.new_drops(), Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress)));
+        assert_eq!(
+            world.new_drops(),
+            Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress))
+        );
         let counterpart = Counterpart::Destination(family::address(address));
-        let connection = Connection { endpoint: BOB, counterpart, port, udp: false };
+        let connection = Connection {
+            endpoint: BOB,
+            counterpart,
+            port,
+            udp: false,
+        };
         let is_ipv6 = family::is_ipv6();
         let explain = || {
             family::select_ipv6(is_ipv6);
@@ -441,17 +594,25 @@ fn internet_rule_excludes_private_and_metadata_addresses() {
         resolve(&mut world, "a.example.org", address);
         let outcome = world.task(BOB_IF, &syn(BOB_PORT, &format!("{address}:{port}")));
         assert_eq!(outcome.output.cb[..2] != [2, BOB_IF], allowed, "{address}:{port}");
-        assert_eq!(world.new_drops(), Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress)));
+        assert_eq!(
+            world.new_drops(),
+            Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress))
+        );
     }
-    assert_ne!(world.task(BOB_IF, &syn(BOB_PORT, "172.16.0.2:443")).output.cb[..2], [2, BOB_IF]);
+    assert_ne!(
+        world.task(BOB_IF, &syn(BOB_PORT, "172.16.0.2:443")).output.cb[..2],
+        [2, BOB_IF]
+    );
 }
 
 #[test]
 fn egress_flow_survives_dns_entry_eviction_but_not_rule_removal() {
     let mut world = guarded(&[(Label::Egress, "*.example.org")]);
     let key = resolve(&mut world, "a.example.org", "8.8.8.8");
-    let (request, reply) =
-        (udp(BOB_PORT, "8.8.8.8:443"), udp("8.8.8.8:443", &format!("{NODE}:{}", node_port(BOB, 80))));
+    let (request, reply) = (
+        udp(BOB_PORT, "8.8.8.8:443"),
+        udp("8.8.8.8:443", &format!("{NODE}:{}", node_port(BOB, 80))),
+    );
     world.task(BOB_IF, &request).redirected();
     world.remove::<_, ResolvedNames>(map::RESOLVED_ADDRESSES, &key);
     world.task(BOB_IF, &request).redirected();

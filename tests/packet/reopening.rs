@@ -25,21 +25,31 @@ const PUBLISHED: &str = "192.0.2.11:8080";
 fn connected() -> World {
     let mut world = World::new();
     world.vip(&[BOB]);
-    world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, VIP_PORT))
+        .reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
     let answer = tcp(BOB_PORT, ANN_PORT, SYN | ACK);
-    world.task(BOB_IF, &answer).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, SYN | ACK));
+    world
+        .task(BOB_IF, &answer)
+        .reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, SYN | ACK));
     let last = tcp(ANN_PORT, VIP_PORT, ACK);
-    world.task(ANN_IF, &last).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world
+        .task(ANN_IF, &last)
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
     world.vip(&[RIA]);
     world
 }
 
 fn goes_to_bob(world: &mut World) {
-    world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, VIP_PORT))
+        .reaches_task(BOB_IF, syn(ANN_PORT, BOB_PORT));
 }
 
 fn goes_to_ria(world: &mut World) {
-    world.task(ANN_IF, &syn(ANN_PORT, VIP_PORT)).enters_tunnel(BLUE, PEER, syn(ANN_PORT, RIA_PORT));
+    world
+        .task(ANN_IF, &syn(ANN_PORT, VIP_PORT))
+        .enters_tunnel(BLUE, PEER, syn(ANN_PORT, RIA_PORT));
 }
 
 #[test]
@@ -53,11 +63,17 @@ fn forged_syn_does_not_change_backend_of_established_connection() {
 #[test]
 fn syn_after_connection_reset_gets_a_new_backend() {
     let mut world = connected();
-    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, RST)).reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, RST));
+    world
+        .task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, RST))
+        .reaches_task(ANN_IF, tcp(VIP_PORT, ANN_PORT, RST));
     goes_to_ria(&mut world);
     world.counted(Path::Reopened, 1);
     // The flow has been load-balanced to a new backend, so the conntrack entries for the old backend must be gone.
-    assert!(world.get::<_, Flow>(map::FLOWS, &key(BLUE, BOB_PORT, ANN_PORT, TCP)).is_none());
+    assert!(
+        world
+            .get::<_, Flow>(map::FLOWS, &key(BLUE, BOB_PORT, ANN_PORT, TCP))
+            .is_none()
+    );
     assert_eq!(world.flows(), (2, 0));
 }
 
@@ -65,7 +81,9 @@ fn syn_after_connection_reset_gets_a_new_backend() {
 fn half_closed_connection_keeps_its_backend() {
     let mut world = connected();
     let fin = tcp(ANN_PORT, VIP_PORT, FIN | ACK);
-    world.task(ANN_IF, &fin).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, FIN | ACK));
+    world
+        .task(ANN_IF, &fin)
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, FIN | ACK));
     world.age(3600);
     goes_to_bob(&mut world);
 }
@@ -101,12 +119,18 @@ fn udp_flow_is_rebalanced_after_idle_timeout() {
     let mut world = World::new();
     world.vip(&[BOB]);
     let sent = udp(ANN_PORT, VIP_PORT);
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     world.vip(&[RIA]);
     world.age(29);
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     world.age(31);
-    world.task(ANN_IF, &sent).enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
 }
 
 #[test]
@@ -114,11 +138,17 @@ fn replies_keep_udp_flow_alive() {
     let mut world = World::new();
     world.vip(&[BOB]);
     let sent = udp(ANN_PORT, VIP_PORT);
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     world.age(40);
-    world.task(BOB_IF, &udp(BOB_PORT, ANN_PORT)).reaches_task(ANN_IF, udp(VIP_PORT, ANN_PORT));
+    world
+        .task(BOB_IF, &udp(BOB_PORT, ANN_PORT))
+        .reaches_task(ANN_IF, udp(VIP_PORT, ANN_PORT));
     world.vip(&[RIA]);
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
 }
 
 #[test]
@@ -126,17 +156,26 @@ fn conntrack_timestamp_is_updated_at_most_once_per_second() {
     let mut world = World::new();
     world.vip(&[BOB]);
     let seen = |world: &mut World| {
-        world.get::<_, Flow>(map::FLOWS_OPENING, &key(BLUE, ANN_PORT, VIP_PORT, UDP)).unwrap().seen
+        world
+            .get::<_, Flow>(map::FLOWS_OPENING, &key(BLUE, ANN_PORT, VIP_PORT, UDP))
+            .unwrap()
+            .seen
     };
     let sent = udp(ANN_PORT, VIP_PORT);
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     let first = seen(&mut world);
     world.loaded.clock.advance(Duration::from_millis(999));
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     assert_eq!(seen(&mut world), first);
     world.loaded.clock.advance(Duration::from_millis(1));
     world.invalidate_flow_cache();
-    world.task(ANN_IF, &sent).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     assert_eq!(seen(&mut world), first + SECOND);
 }
 
@@ -161,7 +200,10 @@ fn established_connection_to_published_port_keeps_its_backend_after_new_syn() {
     let mut world = forwarded(true);
     world.age(3600);
     world.uplink(&syn(CLIENT, PUBLISHED)).redirected();
-    assert_eq!(world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().backend, RIA);
+    assert_eq!(
+        world.flow(&request_key(CLIENT, PUBLISHED, TCP)).unwrap().backend,
+        RIA
+    );
     world.counted(Path::IngressOut, 3);
 }
 
@@ -170,7 +212,9 @@ fn syn_to_published_port_gets_new_backend_after_reset() {
     let mut world = forwarded(true);
     let reset = tcp(PUBLISHED, CLIENT, RST).dmac(reply_mac(ip(NODE)));
     world.tunnel(INGRESS_VNI, PEER, &reset).redirected();
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
 }
 
 #[test]
@@ -178,14 +222,18 @@ fn draining_backend_is_not_chosen_when_client_reconnects_after_rst() {
     let mut world = forwarded(true);
     world.uplink(&tcp(CLIENT, PUBLISHED, RST)).redirected();
     world.drain(RIA);
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
 }
 
 #[test]
 fn unanswered_syn_is_sent_to_new_backend_when_retransmitted_after_one_second() {
     let mut world = forwarded(false);
     world.age(1);
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
 }
 
 #[test]
@@ -206,7 +254,11 @@ fn answered_syn_to_vip_keeps_serving_backend_for_ten_seconds() {
             world.drain(BOB);
         }
         world.age(seconds);
-        if stays { goes_to_bob(&mut world) } else { goes_to_ria(&mut world) }
+        if stays {
+            goes_to_bob(&mut world);
+        } else {
+            goes_to_ria(&mut world);
+        }
     }
 }
 
@@ -242,14 +294,19 @@ fn answered_syn_follows_new_choice_of_receiving_node() {
     world.tunnel(INGRESS_VNI, PEER, &request(BOB)).redirected();
     world.counted(Path::Reopened, 0);
     world.age(1);
-    assert_eq!(world.tunnel(INGRESS_VNI, PEER, &request(ANN)).redirected()[1], ANN_IF);
+    assert_eq!(
+        world.tunnel(INGRESS_VNI, PEER, &request(ANN)).redirected()[1],
+        ANN_IF
+    );
 }
 
 #[test]
 fn syn_to_published_port_gets_new_backend_if_old_one_was_removed() {
     let mut world = forwarded(true);
     world.remove_endpoint(RIA);
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
 }
 
 #[test]
@@ -266,7 +323,9 @@ fn retried_syn_to_vip_avoids_draining_backend() {
 fn retried_syn_to_published_port_avoids_draining_backend() {
     let mut world = forwarded(false);
     world.drain(RIA);
-    world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+    world
+        .uplink(&syn(CLIENT, PUBLISHED))
+        .reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
 }
 
 #[test]
@@ -280,17 +339,29 @@ fn forged_syn_does_not_move_connection_off_draining_backend() {
 fn draining_a_backend_moves_its_udp_flows_but_not_tcp_connections() {
     let mut world = connected();
     world.vip(&[BOB]);
-    world.task(ANN_IF, &udp(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
-    world.task(BOB_IF, &udp(BOB_PORT, ANN_PORT)).reaches_task(ANN_IF, udp(VIP_PORT, ANN_PORT));
-    world.task(ANN_IF, &udp(ANN_PORT, VIP_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(ANN_IF, &udp(ANN_PORT, VIP_PORT))
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+    world
+        .task(BOB_IF, &udp(BOB_PORT, ANN_PORT))
+        .reaches_task(ANN_IF, udp(VIP_PORT, ANN_PORT));
+    world
+        .task(ANN_IF, &udp(ANN_PORT, VIP_PORT))
+        .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     world.vip(&[RIA]);
     world.drain(BOB);
     let sent = udp(ANN_PORT, VIP_PORT);
-    world.task(ANN_IF, &sent).enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
-    world.task(ANN_IF, &sent).enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
+    world
+        .task(ANN_IF, &sent)
+        .enters_tunnel(BLUE, PEER, udp(ANN_PORT, RIA_PORT));
     world.counted(Path::Reopened, 1);
     let segment = tcp(ANN_PORT, VIP_PORT, ACK);
-    world.task(ANN_IF, &segment).reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
+    world
+        .task(ANN_IF, &segment)
+        .reaches_task(BOB_IF, tcp(ANN_PORT, BOB_PORT, ACK));
 }
 
 #[test]
@@ -300,7 +371,10 @@ fn udp_flow_to_published_port_is_moved_when_its_backend_is_draining() {
         world.publish(8080, 80, UDP, &[old]);
         let sent = udp(CLIENT, PUBLISHED);
         let to_bob = |world: &mut World, bob: bool| {
-            let tunnelled = sent.clone().smac(mac(NODE.parse().unwrap())).dmac(request_mac(RIA));
+            let tunnelled = sent
+                .clone()
+                .smac(mac(NODE.parse().unwrap()))
+                .dmac(request_mac(RIA));
             let outcome = world.uplink(&sent);
             if bob {
                 outcome.reaches_task(BOB_IF, udp(CLIENT, BOB_PORT));
@@ -322,7 +396,9 @@ fn udp_packets_addressed_directly_to_a_draining_task_still_reach_it() {
     let mut world = World::new();
     world.drain(BOB);
     for _ in 0..3 {
-        world.task(ANN_IF, &udp(ANN_PORT, BOB_PORT)).reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
+        world
+            .task(ANN_IF, &udp(ANN_PORT, BOB_PORT))
+            .reaches_task(BOB_IF, udp(ANN_PORT, BOB_PORT));
     }
     world.counted(Path::Reopened, 0);
 }

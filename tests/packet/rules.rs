@@ -15,9 +15,17 @@ impl World {
     /// Makes the endpoint `id` a task of `service`, whose policy has the ID `policy`.
     pub fn set_service(&mut self, id: u32, service: &str, policy: u64) {
         let endpoint = self.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &id).unwrap();
-        self.endpoint(Endpoint { policy, service: peer_key(&service_key(service)), ..endpoint });
+        self.endpoint(Endpoint {
+            policy,
+            service: peer_key(&service_key(service)),
+            ..endpoint
+        });
         if let Some(interface) = self.get::<u32, TaskInterface>(map::TASK_INTERFACES, &endpoint.ifindex) {
-            self.put(map::TASK_INTERFACES, endpoint.ifindex, TaskInterface { policy, ..interface });
+            self.put(
+                map::TASK_INTERFACES,
+                endpoint.ifindex,
+                TaskInterface { policy, ..interface },
+            );
         }
     }
 
@@ -28,15 +36,22 @@ impl World {
             rules.remove(&key).unwrap();
         }
         for (key, entry) in mesh_dataplane::policy::entries(policy) {
-            rules.insert(&Key::new(key.prefix_len, key.data()), entry, 0).unwrap();
+            rules
+                .insert(&Key::new(key.prefix_len, key.data()), entry, 0)
+                .unwrap();
         }
         self.set_service(id, &policy.service, policy.id);
     }
 }
 
 fn in_family(rule: Rule) -> Rule {
-    let Peer::Subnet(IpNet::V4(subnet)) = rule.peer else { return rule };
-    Rule { peer: Peer::Subnet(family::subnet(subnet)), ..rule }
+    let Peer::Subnet(IpNet::V4(subnet)) = rule.peer else {
+        return rule;
+    };
+    Rule {
+        peer: Peer::Subnet(family::subnet(subnet)),
+        ..rule
+    }
 }
 
 /// Builds the network policy for a service with `labels`, with audit mode turned off.
@@ -51,5 +66,9 @@ pub fn policy_of(id: u64, service: &str, labels: &[(Label, &str)]) -> Policy {
             .into(),
         audit: false,
     };
-    Policy { id, service: service.to_owned(), lists: labels.iter().map(list).collect() }
+    Policy {
+        id,
+        service: service.to_owned(),
+        lists: labels.iter().map(list).collect(),
+    }
 }

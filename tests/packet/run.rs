@@ -78,7 +78,11 @@ fn bpf<T>(command: u32, attributes: &mut T) -> io::Result<i32> {
     // SAFETY: `size` is the size of `attributes`. If `attributes` contains pointers, the callers keep the referenced
     // memory alive during the call.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(i32::try_from(result).unwrap()) }
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(i32::try_from(result).unwrap())
+    }
 }
 
 /// Runs `program` once on `packet` with `BPF_PROG_TEST_RUN`.
@@ -113,7 +117,12 @@ pub fn test_run(program: BorrowedFd<'_>, context: Context, packet: &[u8]) -> io:
     bpf(TEST_RUN, &mut run)?;
     bytes.truncate(run.data_size_out as usize);
     let cb = [after[CB], after[CB + 1], after[CB + 2], after[CB + 3]];
-    Ok(Output { result: run.retval.cast_signed(), duration: run.duration, bytes, cb })
+    Ok(Output {
+        result: run.retval.cast_signed(),
+        duration: run.duration,
+        bytes,
+        cb,
+    })
 }
 
 /// A small BPF program that sets a packet's tunnel metadata, as the VXLAN device would, and tail-calls the program
@@ -196,8 +205,11 @@ pub fn load_with_btf(
     btf: &[u8],
     functions: &[bpf_func_info],
 ) -> io::Result<OwnedFd> {
-    let mut load =
-        BtfLoad { btf: btf.as_ptr() as u64, size: btf.len().try_into().unwrap(), ..BtfLoad::default() };
+    let mut load = BtfLoad {
+        btf: btf.as_ptr() as u64,
+        size: btf.len().try_into().unwrap(),
+        ..BtfLoad::default()
+    };
     // SAFETY: the call returns a new file descriptor that nothing else owns.
     let btf = unsafe { OwnedFd::from_raw_fd(bpf(BTF_LOAD, &mut load)?) };
     let attributes = ProgLoad {
@@ -227,7 +239,10 @@ fn load_program(code: &[u64], xdp: bool, attributes: ProgLoad) -> io::Result<Own
         (load.log_level, load.log_size) = (1, log.len().try_into().unwrap());
         load.log_buf = log.as_mut_ptr() as u64;
         bpf(PROG_LOAD, &mut load).map_err(|_| {
-            io::Error::other(format!("{error}\n{}", String::from_utf8_lossy(&log).trim_end_matches('\0')))
+            io::Error::other(format!(
+                "{error}\n{}",
+                String::from_utf8_lossy(&log).trim_end_matches('\0')
+            ))
         })
     })?;
     // SAFETY: the call returned a new file descriptor that nothing else owns.
@@ -237,7 +252,12 @@ fn load_program(code: &[u64], xdp: bool, attributes: ProgLoad) -> io::Result<Own
 impl Tunnel {
     pub fn before(next: BorrowedFd<'_>) -> io::Result<Self> {
         const PROG_ARRAY: u32 = 3;
-        let mut create = MapCreate { map_type: PROG_ARRAY, key_size: 4, value_size: 4, max_entries: 1 };
+        let mut create = MapCreate {
+            map_type: PROG_ARRAY,
+            key_size: 4,
+            value_size: 4,
+            max_entries: 1,
+        };
         // SAFETY: the call returns a new file descriptor that nothing else owns.
         let array = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create)?) };
         let program = load(&Self::code(array.as_raw_fd()), false)?;
@@ -249,7 +269,10 @@ impl Tunnel {
             ..MapUpdate::default()
         };
         bpf(MAP_UPDATE, &mut update)?;
-        Ok(Self { program, _next: array })
+        Ok(Self {
+            program,
+            _next: array,
+        })
     }
 
     /// Returns BPF instructions that set the packet's tunnel key and then tail-call the first program in `array`. They

@@ -23,8 +23,14 @@ const ADD_IMMEDIATE: u8 = 0x07;
 fn frame_size(function: &[bpf_insn]) -> i32 {
     let offset = |(at, insn): (usize, &bpf_insn)| {
         if insn.code == MOVE_REGISTER && insn.src_reg() == FRAME_POINTER {
-            let add = function[at + 1..].iter().find(|next| next.dst_reg() == insn.dst_reg()).unwrap();
-            assert_eq!(add.code, ADD_IMMEDIATE, "cannot follow a copy of the frame pointer");
+            let add = function[at + 1..]
+                .iter()
+                .find(|next| next.dst_reg() == insn.dst_reg())
+                .unwrap();
+            assert_eq!(
+                add.code, ADD_IMMEDIATE,
+                "cannot follow a copy of the frame pointer"
+            );
             add.imm
         } else if insn.src_reg() == FRAME_POINTER || insn.dst_reg() == FRAME_POINTER {
             insn.off.into()
@@ -38,15 +44,23 @@ fn frame_size(function: &[bpf_insn]) -> i32 {
 /// Returns the index of the instruction that `code[at]` calls, if it calls a BPF function.
 fn callee(code: &[bpf_insn], at: usize) -> Option<usize> {
     let is_call = code[at].code == CALL && u32::from(code[at].src_reg()) == BPF_PSEUDO_CALL;
-    is_call.then(|| (at + 1).checked_add_signed(code[at].imm.try_into().unwrap()).unwrap())
+    is_call.then(|| {
+        (at + 1)
+            .checked_add_signed(code[at].imm.try_into().unwrap())
+            .unwrap()
+    })
 }
 
 /// Returns the rounded frame sizes of the deepest call chain that begins with the function at index `start`.
 fn deepest_chain(code: &[bpf_insn], start: usize) -> Vec<i32> {
     let starts = (0..code.len()).filter_map(|at| callee(code, at));
     let end = starts.filter(|other| *other > start).min().unwrap_or(code.len());
-    let chains = (start..end).filter_map(|at| callee(code, at)).map(|callee| deepest_chain(code, callee));
-    let mut chain = chains.max_by_key(|chain| chain.iter().sum::<i32>()).unwrap_or_default();
+    let chains = (start..end)
+        .filter_map(|at| callee(code, at))
+        .map(|callee| deepest_chain(code, callee));
+    let mut chain = chains
+        .max_by_key(|chain| chain.iter().sum::<i32>())
+        .unwrap_or_default();
     let size = frame_size(&code[start..end]).max(1);
     chain.insert(0, (size + FRAME_ROUNDING - 1) / FRAME_ROUNDING * FRAME_ROUNDING);
     chain
@@ -61,6 +75,9 @@ fn call_chains_fit_stack_of_oldest_kernel() {
         let chain = deepest_chain(&object.functions[&program.function_key()].instructions, 0);
         let total: i32 = chain.iter().sum();
         println!("{name}: {total} bytes of stack in frames of {chain:?}");
-        assert!(total <= STACK_LIMIT, "{name} needs {total} bytes of stack in frames of {chain:?}");
+        assert!(
+            total <= STACK_LIMIT,
+            "{name} needs {total} bytes of stack in frames of {chain:?}"
+        );
     }
 }

@@ -22,8 +22,15 @@ impl World {
                 if context.xdp && number.is_multiple_of(64) {
                     // The XDP program under test needs entries in the flow cache, and the tc program creates those
                     // entries. Run the tc program regularly to keep them fresh.
-                    test_run(loaded.program(UPLINK_INGRESS), Context { xdp: false, ..context }, frame)
-                        .unwrap();
+                    test_run(
+                        loaded.program(UPLINK_INGRESS),
+                        Context {
+                            xdp: false,
+                            ..context
+                        },
+                        frame,
+                    )
+                    .unwrap();
                 }
                 test_run(fd, context, frame).unwrap().duration
             };
@@ -44,7 +51,11 @@ impl World {
         const XDP_PASS: i32 = 2;
         let (loaded, empty) = (&*self.loaded, [false, true].map(empty));
         let run = |program, xdp: bool, frame: &[u8]| {
-            let context = Context { ifindex: UPLINK, xdp, ..Context::default() };
+            let context = Context {
+                ifindex: UPLINK,
+                xdp,
+                ..Context::default()
+            };
             let [own, floor] = [loaded.program(program), empty[usize::from(xdp)].as_fd()]
                 .map(|fd| test_run(fd, context, frame).unwrap());
             (own.result, f64::from(own.duration) - f64::from(floor.duration))

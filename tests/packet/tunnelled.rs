@@ -67,8 +67,12 @@ fn packet_is_dropped_unless_source_task_runs_on_sending_node() {
         (RED, PEER, "10.0.1.20"),
     ] {
         let sent = udp(&format!("{from}:53"), "10.0.1.11:40000");
-        world.tunnel(vni, node, &sent).dropped(DropReason::SourceElsewhere);
-        world.tunnel(vni, node, &ping(from, "10.0.1.11")).dropped(DropReason::SourceElsewhere);
+        world
+            .tunnel(vni, node, &sent)
+            .dropped(DropReason::SourceElsewhere);
+        world
+            .tunnel(vni, node, &ping(from, "10.0.1.11"))
+            .dropped(DropReason::SourceElsewhere);
     }
 }
 
@@ -76,23 +80,31 @@ fn packet_is_dropped_unless_source_task_runs_on_sending_node() {
 fn packet_without_tunnel_metadata_is_dropped() {
     let mut world = World::new();
     let sent = udp("10.0.1.20:53", "10.0.1.10:40000");
-    world.frame(program::OVERLAY_INGRESS, VXLAN, &sent.bytes()).dropped(DropReason::NoTunnelKey);
+    world
+        .frame(program::OVERLAY_INGRESS, VXLAN, &sent.bytes())
+        .dropped(DropReason::NoTunnelKey);
 }
 
 #[test]
 fn tunnel_packet_from_non_peer_is_dropped() {
     let mut world = World::new();
     let sent = udp("10.0.1.20:53", "10.0.1.10:40000");
-    world.tunnel(BLUE, "192.0.2.66", &sent).dropped(DropReason::NotPeer);
+    world
+        .tunnel(BLUE, "192.0.2.66", &sent)
+        .dropped(DropReason::NotPeer);
 }
 
 #[test]
 fn tunnel_packet_for_non_local_endpoint_is_dropped() {
     let mut world = World::new();
-    world.tunnel(BLUE, PEER, &udp("10.0.1.20:53", "10.0.1.77:1")).dropped(DropReason::NotLocal);
+    world
+        .tunnel(BLUE, PEER, &udp("10.0.1.20:53", "10.0.1.77:1"))
+        .dropped(DropReason::NotLocal);
     // The destination is a task on another node. The packet is dropped, because a node does not relay overlay traffic
     // between other nodes.
-    world.tunnel(BLUE, PEER, &udp("10.0.1.20:53", "10.0.1.20:1")).dropped(DropReason::NotLocal);
+    world
+        .tunnel(BLUE, PEER, &udp("10.0.1.20:53", "10.0.1.20:1"))
+        .dropped(DropReason::NotLocal);
 }
 
 #[test]
@@ -102,17 +114,23 @@ fn tunnelled_ipv6_and_arp_are_dropped() {
     frame[12..14].copy_from_slice(&[0x86, 0xdd]);
     world.tunnel_frame(BLUE, PEER, &frame).dropped(DropReason::Ipv6);
     frame[12..14].copy_from_slice(&[8, 6]);
-    world.tunnel_frame(BLUE, PEER, &frame).dropped(DropReason::EtherType);
+    world
+        .tunnel_frame(BLUE, PEER, &frame)
+        .dropped(DropReason::EtherType);
 }
 
 #[test]
 fn tunnelled_packet_is_dropped_if_it_has_ip_options_or_bad_header() {
     let mut world = World::new();
     let sent = udp("10.0.1.20:53", "10.0.1.10:40000");
-    world.tunnel(BLUE, PEER, &sent.clone().ip_options()).dropped(DropReason::IpOptions);
+    world
+        .tunnel(BLUE, PEER, &sent.clone().ip_options())
+        .dropped(DropReason::IpOptions);
     let mut frame = sent.bytes();
     frame[14] = 0x65;
-    world.tunnel_frame(BLUE, PEER, &frame).dropped(DropReason::BadIpHeader);
+    world
+        .tunnel_frame(BLUE, PEER, &frame)
+        .dropped(DropReason::BadIpHeader);
 }
 
 #[test]
@@ -121,8 +139,12 @@ fn nonstandard_vxlan_packets_are_left_to_kernel_vxlan_device() {
     world.publish(8080, 80, TCP, &[BOB]);
     let sent = udp("10.0.1.20:53", "10.0.1.10:40000");
     let forwarded = request(syn(FROM, THERE), BOB);
-    world.device_frame(BLUE, PEER, &sent.bytes()).reaches_task(ANN_IF, &sent);
-    world.device_frame(INGRESS_VNI, PEER, &forwarded.bytes()).reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
+    world
+        .device_frame(BLUE, PEER, &sent.bytes())
+        .reaches_task(ANN_IF, &sent);
+    world
+        .device_frame(INGRESS_VNI, PEER, &forwarded.bytes())
+        .reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     let wire = |change: fn(&mut Vec<u8>)| {
         let mut frame = wire::wrap(BLUE, PEER, &sent.bytes());
         change(&mut frame);
@@ -172,7 +194,9 @@ fn existing_flow_continues_after_its_port_is_unpublished() {
         .reaches_task(BOB_IF, clamped(FROM, BOB_PORT));
     world.unpublish(8080, TCP);
     let next = request(tcp(FROM, THERE, ACK), BOB);
-    world.tunnel(INGRESS_VNI, PEER, &next).reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));
+    world
+        .tunnel(INGRESS_VNI, PEER, &next)
+        .reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));
 }
 
 #[test]
@@ -181,13 +205,18 @@ fn forwarded_request_for_unknown_backend_is_rejected_with_tcp_reset() {
     world.publish(8080, 80, TCP, &[]);
     let sent = request(syn(FROM, THERE).seq(41, 0), 99);
     let reset = reset_by_peer(42);
-    world.tunnel(INGRESS_VNI, PEER, &sent).rejected_to_tunnel(DropReason::UnknownBackend, PEER, reset);
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .rejected_to_tunnel(DropReason::UnknownBackend, PEER, reset);
 }
 
 /// Builds the TCP reset that this node sends when it rejects a forwarded client request. The reset is addressed to
 /// `PEER`, the node that forwarded the request.
 fn reset_by_peer(acknowledged: u32) -> Packet {
-    let reset = tcp(THERE, FROM, RST | ACK).no_payload().seq(0, acknowledged).generated();
+    let reset = tcp(THERE, FROM, RST | ACK)
+        .no_payload()
+        .seq(0, acknowledged)
+        .generated();
     reset.smac(mac(NODE.parse().unwrap())).dmac(reply_mac(ip(PEER)))
 }
 
@@ -196,7 +225,9 @@ fn node_returns_tcp_reset_if_backend_of_forwarded_request_is_not_local() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[]);
     let sent = request(syn(FROM, THERE).seq(41, 0), RIA);
-    world.tunnel(INGRESS_VNI, PEER, &sent).rejected_to_tunnel(DropReason::NotLocal, PEER, reset_by_peer(42));
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .rejected_to_tunnel(DropReason::NotLocal, PEER, reset_by_peer(42));
 }
 
 #[test]
@@ -211,7 +242,12 @@ fn forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port() {
         ..Endpoint::default()
     };
     let sent = request(syn(FROM, THERE).seq(41, 0), BOB);
-    for flags in [0, PUBLISHED_ONLY | DRAINING, Endpoint::publishes(SERVICE + 1), PUBLISHED_ONLY] {
+    for flags in [
+        0,
+        PUBLISHED_ONLY | DRAINING,
+        Endpoint::publishes(SERVICE + 1),
+        PUBLISHED_ONLY,
+    ] {
         let mut world = World::new();
         world.publish(8080, 80, TCP, &[]);
         world.endpoint(bob(flags));
@@ -231,7 +267,9 @@ fn tunnelled_request_is_dropped_if_destination_is_this_nodes_address() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[BOB]);
     let sent = request(syn(FROM, HERE), BOB);
-    world.tunnel(INGRESS_VNI, PEER, &sent).dropped(DropReason::TunnelMark);
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .dropped(DropReason::TunnelMark);
     assert_eq!(world.flows(), (0, 0));
 }
 
@@ -240,7 +278,9 @@ fn node_returns_tcp_reset_for_forwarded_request_to_unpublished_port() {
     let mut world = World::new();
     let sent = request(syn(FROM, THERE).seq(41, 0), BOB);
     let reset = reset_by_peer(42);
-    world.tunnel(INGRESS_VNI, PEER, &sent).rejected_to_tunnel(DropReason::UnknownPublished, PEER, reset);
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .rejected_to_tunnel(DropReason::UnknownPublished, PEER, reset);
 }
 
 #[test]
@@ -248,23 +288,35 @@ fn tunnelled_tcp_segment_reaches_backend_even_if_conntrack_has_no_entry() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[]);
     let sent = request(tcp(FROM, THERE, ACK), BOB);
-    world.tunnel(INGRESS_VNI, PEER, &sent).reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));
-    let reset = tcp(THERE, FROM, RST).smac(mac(NODE.parse().unwrap())).dmac(reply_mac(ip(PEER)));
-    world.task(BOB_IF, &tcp(BOB_PORT, FROM, RST)).enters_tunnel(INGRESS_VNI, PEER, reset);
+    world
+        .tunnel(INGRESS_VNI, PEER, &sent)
+        .reaches_task(BOB_IF, tcp(FROM, BOB_PORT, ACK));
+    let reset = tcp(THERE, FROM, RST)
+        .smac(mac(NODE.parse().unwrap()))
+        .dmac(reply_mac(ip(PEER)));
+    world
+        .task(BOB_IF, &tcp(BOB_PORT, FROM, RST))
+        .enters_tunnel(INGRESS_VNI, PEER, reset);
 }
 
 #[test]
 fn ping_is_dropped_if_it_arrives_through_ingress_tunnel() {
     let mut world = World::new();
     world
-        .tunnel(INGRESS_VNI, PEER, &request(ping("192.0.2.200", "192.0.2.12"), BOB))
+        .tunnel(
+            INGRESS_VNI,
+            PEER,
+            &request(ping("192.0.2.200", "192.0.2.12"), BOB),
+        )
         .dropped(DropReason::Protocol);
 }
 
 #[test]
 fn forwarded_request_is_dropped_if_destination_mac_contains_no_backend_id() {
     let mut world = World::new();
-    world.tunnel(INGRESS_VNI, PEER, &syn(FROM, THERE)).dropped(DropReason::TunnelMark);
+    world
+        .tunnel(INGRESS_VNI, PEER, &syn(FROM, THERE))
+        .dropped(DropReason::TunnelMark);
 }
 
 #[test]
@@ -280,7 +332,9 @@ fn tunnelled_reply_reaches_client_unmodified() {
 fn tunnelled_reply_is_dropped_if_source_is_another_nodes_address() {
     let mut world = World::new();
     let sent = tcp("192.0.2.13:8080", FROM, ACK).dmac(reply_mac(ip(NODE)));
-    world.tunnel(INGRESS_VNI, PEER2, &sent).dropped(DropReason::TunnelReply);
+    world
+        .tunnel(INGRESS_VNI, PEER2, &sent)
+        .dropped(DropReason::TunnelReply);
 }
 
 #[test]
@@ -289,7 +343,13 @@ fn forwarded_flow_enters_closing_state_after_both_sides_send_fin() {
     world.publish(8080, 80, TCP, &[RIA]);
     let state = |world: &mut World| world.flow(&request_key(FROM, HERE, TCP)).unwrap().state;
     world.uplink(&syn(FROM, HERE)).redirected();
-    world.tunnel(INGRESS_VNI, PEER, &tcp(HERE, FROM, SYN | ACK).dmac(reply_mac(ip(NODE)))).redirected();
+    world
+        .tunnel(
+            INGRESS_VNI,
+            PEER,
+            &tcp(HERE, FROM, SYN | ACK).dmac(reply_mac(ip(NODE))),
+        )
+        .redirected();
     world.uplink(&tcp(FROM, HERE, ACK)).redirected();
     world.uplink(&tcp(FROM, HERE, FIN | ACK)).redirected();
     assert_eq!(state(&mut world), State::Established as u8);

@@ -95,7 +95,10 @@ pub fn with_task_mac(ifindex: u32, mut frame: Vec<u8>, offsets: [usize; 2]) -> V
         _ => return frame,
     };
     for at in offsets {
-        if let Some(mac) = frame.get_mut(at..at + 6).filter(|mac| **mac == mac_of(ip(address))) {
+        if let Some(mac) = frame
+            .get_mut(at..at + 6)
+            .filter(|mac| **mac == mac_of(ip(address)))
+        {
             mac.copy_from_slice(&task_mac(id));
         }
     }
@@ -120,7 +123,11 @@ impl At {
     pub fn frame(self, packet: &Packet) -> (&'static str, u32, Vec<u8>) {
         let frame = packet.bytes();
         match self {
-            Self::Task(ifindex) => (program::TASK_EGRESS, ifindex, with_task_mac(ifindex, frame, SENDER)),
+            Self::Task(ifindex) => (
+                program::TASK_EGRESS,
+                ifindex,
+                with_task_mac(ifindex, frame, SENDER),
+            ),
             Self::Uplink => (program::UPLINK_INGRESS, UPLINK, frame),
             Self::Tunnel(vni) => (program::UPLINK_INGRESS, UPLINK, wire::wrap(vni, PEER, &frame)),
         }
@@ -144,8 +151,13 @@ impl World {
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
         clear(&mut loaded.ebpf);
         loaded.clock.start_test();
-        let mut world =
-            Self { loaded, drops: BTreeMap::new(), counts: BTreeMap::new(), slices: 0, summed: false };
+        let mut world = Self {
+            loaded,
+            drops: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            slices: 0,
+            summed: false,
+        };
         world.drops = world.read_drops();
         world.counts = world.read_counts();
         world.populate();
@@ -195,15 +207,49 @@ impl World {
         self.port(ANN_IF, BLUE, "10.0.1.10", "198.18.0.1");
         self.port(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0");
         self.port(CID_IF, RED, "10.0.1.11", "198.18.0.2");
-        self.put(map::DNS_CLIENTS, ip("198.18.0.1"), DnsClient { ifindex: ANN_IF, address: ip("10.0.1.10") });
-        self.put(map::PEERS, ip(PEER), Peer { tunnel_mtu: 1450, flags: 0 });
-        self.put(map::PEERS, ip(PEER2), Peer { tunnel_mtu: 0, flags: 0 });
-        let local = NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 };
+        self.put(
+            map::DNS_CLIENTS,
+            ip("198.18.0.1"),
+            DnsClient {
+                ifindex: ANN_IF,
+                address: ip("10.0.1.10"),
+            },
+        );
+        self.put(
+            map::PEERS,
+            ip(PEER),
+            Peer {
+                tunnel_mtu: 1450,
+                flags: 0,
+            },
+        );
+        self.put(
+            map::PEERS,
+            ip(PEER2),
+            Peer {
+                tunnel_mtu: 0,
+                flags: 0,
+            },
+        );
+        let local = NodeAddress {
+            ifindex: UPLINK,
+            mac: UPLINK_MAC,
+            flags: 0,
+        };
         self.put(map::NODE_ADDRESSES, ip(NODE), local);
         if family::is_ipv6() {
-            self.put(map::NODE_ADDRESSES, family::short(NODE), NodeAddress { flags: SHARED, ..local });
+            self.put(
+                map::NODE_ADDRESSES,
+                family::short(NODE),
+                NodeAddress {
+                    flags: SHARED,
+                    ..local
+                },
+            );
             self.put(map::PEER_ADDRESSES, family::short(PEER), 0_u8);
-            self.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
+            self.map::<Array<_, u32>>(map::HOST_DEVICE)
+                .set(0, HOST_IF, 0)
+                .unwrap();
         }
     }
 
@@ -230,20 +276,33 @@ impl World {
     }
 
     pub fn endpoint(&mut self, endpoint: Endpoint) {
-        self.put(map::ENDPOINTS, EndpointKey { vni: endpoint.vni, address: endpoint.address }, endpoint);
+        self.put(
+            map::ENDPOINTS,
+            EndpointKey {
+                vni: endpoint.vni,
+                address: endpoint.address,
+            },
+            endpoint,
+        );
         self.put(map::ENDPOINTS_BY_ID, endpoint.id, endpoint);
     }
 
     /// Marks the endpoint `id` as draining, which means that its task is shutting down.
     pub fn drain(&mut self, id: u32) {
         let endpoint = self.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &id).unwrap();
-        self.endpoint(Endpoint { flags: endpoint.flags | DRAINING, ..endpoint });
+        self.endpoint(Endpoint {
+            flags: endpoint.flags | DRAINING,
+            ..endpoint
+        });
     }
 
     pub fn remove_endpoint(&mut self, id: u32) {
         let endpoint = self.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &id).unwrap();
         self.remove::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &id);
-        let key = EndpointKey { vni: endpoint.vni, address: endpoint.address };
+        let key = EndpointKey {
+            vni: endpoint.vni,
+            address: endpoint.address,
+        };
         self.remove::<EndpointKey, Endpoint>(map::ENDPOINTS, &key);
     }
 
@@ -292,17 +351,31 @@ impl World {
     /// Sets the backends of [`VIP`].
     pub fn vip(&mut self, backends: &[u32]) {
         let frontend = self.frontend(0, backends);
-        self.put(map::VIPS, EndpointKey { vni: BLUE, address: ip(VIP) }, frontend);
+        self.put(
+            map::VIPS,
+            EndpointKey {
+                vni: BLUE,
+                address: ip(VIP),
+            },
+            frontend,
+        );
     }
 
     /// Publishes `port` on this node and forwards its requests to `backends`, which listen on port `target`.
     pub fn publish(&mut self, port: u16, target: u16, protocol: u8, backends: &[u32]) {
         let frontend = self.frontend(target, backends);
-        let key = PublishedKey { address: ip(NODE), port: Be16::new(port), protocol, reserved: 0 };
+        let key = PublishedKey {
+            address: ip(NODE),
+            port: Be16::new(port),
+            protocol,
+            reserved: 0,
+        };
         self.put(map::PUBLISHED_PORTS, key, frontend);
         let (index, bit) = map::port_bit(key.port);
         let mut foreign: Array<_, u64> = self.map(map::FOREIGN_PORTS);
-        foreign.set(index, foreign.get(&index, 0).unwrap() & !bit, 0).unwrap();
+        foreign
+            .set(index, foreign.get(&index, 0).unwrap() & !bit, 0)
+            .unwrap();
     }
 
     /// Sets every entry of the port bitmap `name` to `word`.
@@ -319,7 +392,12 @@ impl World {
     }
 
     pub fn unpublish(&mut self, port: u16, protocol: u8) {
-        let key = PublishedKey { address: ip(NODE), port: Be16::new(port), protocol, reserved: 0 };
+        let key = PublishedKey {
+            address: ip(NODE),
+            port: Be16::new(port),
+            protocol,
+            reserved: 0,
+        };
         self.remove::<PublishedKey, Frontend>(map::PUBLISHED_PORTS, &key);
     }
 
@@ -345,7 +423,15 @@ impl World {
             for (ifindex, packet) in packets {
                 let program = if ifindex == UPLINK { uplink } else { task };
                 let frame = with_task_mac(ifindex, packet.bytes(), SENDER);
-                test_run(program, Context { ifindex, ..Context::default() }, &frame).unwrap();
+                test_run(
+                    program,
+                    Context {
+                        ifindex,
+                        ..Context::default()
+                    },
+                    &frame,
+                )
+                .unwrap();
             }
         };
         self.loaded.netns.run(receive).unwrap();
@@ -366,37 +452,69 @@ impl World {
 
     pub fn tunnel_frame(&mut self, vni: u32, node: &str, frame: &[u8]) -> Outcome<'_> {
         let sent = wire::wrap(vni, node, frame);
-        let context = Context { ifindex: UPLINK, ..Context::default() };
+        let context = Context {
+            ifindex: UPLINK,
+            ..Context::default()
+        };
         let output = self.run(Some(program::UPLINK_INGRESS), context, &sent);
         if output.result != PASSED {
-            return Outcome { world: self, output, sent };
+            return Outcome {
+                world: self,
+                output,
+                sent,
+            };
         }
-        assert_eq!(output.bytes, sent, "a packet passed to the VXLAN device must be unchanged");
+        assert_eq!(
+            output.bytes, sent,
+            "a packet passed to the VXLAN device must be unchanged"
+        );
         self.device_frame(vni, node, frame)
     }
 
     /// Runs the eBPF tunnel program on `frame`, as if the VXLAN device had received it from `node` and decapsulated it.
     pub fn device_frame(&mut self, vni: u32, node: &str, frame: &[u8]) -> Outcome<'_> {
         let cb = [vni, ip(node).get(), ip(NODE).get(), 0];
-        let context = Context { ifindex: VXLAN, cb, ..Context::default() };
+        let context = Context {
+            ifindex: VXLAN,
+            cb,
+            ..Context::default()
+        };
         let output = self.run(None, context, frame);
         assert_ne!(output.result, NO_TAIL_CALL);
-        Outcome { world: self, output, sent: frame.to_vec() }
+        Outcome {
+            world: self,
+            output,
+            sent: frame.to_vec(),
+        }
     }
 
     /// Runs the eBPF program named `program` on a raw Ethernet frame. `ifindex` is the interface on which it runs.
     pub fn frame(&mut self, program: &str, ifindex: u32, frame: &[u8]) -> Outcome<'_> {
-        self.with(program, Context { ifindex, ..Context::default() }, frame)
+        self.with(
+            program,
+            Context {
+                ifindex,
+                ..Context::default()
+            },
+            frame,
+        )
     }
 
     pub fn with(&mut self, program: &str, context: Context, frame: &[u8]) -> Outcome<'_> {
         let sent = with_task_mac(context.ifindex, frame.to_vec(), SENDER);
         let output = self.run(Some(program), context, &sent);
-        Outcome { world: self, output, sent }
+        Outcome {
+            world: self,
+            output,
+            sent,
+        }
     }
 
     pub fn run(&mut self, program: Option<&str>, context: Context, frame: &[u8]) -> Output {
-        let context = Context { summed: self.summed, ..context };
+        let context = Context {
+            summed: self.summed,
+            ..context
+        };
         let loaded = &*self.loaded;
         let fd = program.map_or_else(|| loaded.tunnel.fd(), |name| loaded.program(name));
         let run = || {
@@ -415,7 +533,9 @@ impl World {
     }
 
     pub fn put<K: Pod, V: Pod>(&mut self, name: &str, key: K, value: V) {
-        self.map::<HashMap<&mut MapData, K, V>>(name).insert(key, value, 0).unwrap();
+        self.map::<HashMap<&mut MapData, K, V>>(name)
+            .insert(key, value, 0)
+            .unwrap();
         self.invalidate_flow_cache();
     }
 
@@ -437,7 +557,10 @@ impl World {
 
     /// Returns all entries of a hash map.
     pub fn all<K: Pod, V: Pod>(&mut self, name: &str) -> Vec<(K, V)> {
-        self.map::<HashMap<&mut MapData, K, V>>(name).iter().map(Result::unwrap).collect()
+        self.map::<HashMap<&mut MapData, K, V>>(name)
+            .iter()
+            .map(Result::unwrap)
+            .collect()
     }
 
     /// Advances the simulated clock of the eBPF programs by `seconds`. This has no effect in the benchmarks,
@@ -471,12 +594,22 @@ impl World {
     fn read_drops(&mut self) -> BTreeMap<DropReason, u64> {
         let array: PerCpuArray<&mut MapData, u64> = self.map(map::DROPS);
         let sum = |reason: DropReason| array.get(&(reason as u32), 0).unwrap().iter().sum();
-        DropReason::ALL.iter().map(|reason| (*reason, sum(*reason))).collect()
+        DropReason::ALL
+            .iter()
+            .map(|reason| (*reason, sum(*reason)))
+            .collect()
     }
 
     fn read_counts(&mut self) -> BTreeMap<Path, u64> {
         let array: PerCpuArray<&mut MapData, Count> = self.map(map::COUNTERS);
-        let sum = |path: Path| array.get(&(path as u32), 0).unwrap().iter().map(|count| count.packets).sum();
+        let sum = |path: Path| {
+            array
+                .get(&(path as u32), 0)
+                .unwrap()
+                .iter()
+                .map(|count| count.packets)
+                .sum()
+        };
         Path::ALL.iter().map(|path| (*path, sum(*path))).collect()
     }
 
@@ -484,13 +617,20 @@ impl World {
     pub fn new_drops(&mut self) -> Vec<DropReason> {
         let now = self.read_drops();
         let before = std::mem::replace(&mut self.drops, now.clone());
-        now.iter().filter(|(reason, count)| before[reason] != **count).map(|(reason, _)| *reason).collect()
+        now.iter()
+            .filter(|(reason, count)| before[reason] != **count)
+            .map(|(reason, _)| *reason)
+            .collect()
     }
 
     /// Asserts that the forwarding path `path` has counted exactly `packets` packets since the test began.
     pub fn counted(&mut self, path: Path, packets: u64) {
         let now = self.read_counts();
-        assert_eq!(now[&path] - self.counts[&path], packets, "packets counted on {path:?}");
+        assert_eq!(
+            now[&path] - self.counts[&path],
+            packets,
+            "packets counted on {path:?}"
+        );
     }
 }
 

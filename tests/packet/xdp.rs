@@ -24,7 +24,11 @@ fn random_frame(random: &mut StdRng) -> Vec<u8> {
     let client = format!("{NEIGHBOUR}:{}", random.random_range(40_000..40_004));
     let published = format!("{NODE}:{}", random.random_range(8080..8083));
     let is_reply = random.random_bool(0.5);
-    let (from, to) = if is_reply { (&published, &client) } else { (&client, &published) };
+    let (from, to) = if is_reply {
+        (&published, &client)
+    } else {
+        (&client, &published)
+    };
     let packet = match random.random_range(0..64) {
         0..4 => tcp(from, to, if is_reply { SYN | ACK } else { SYN }),
         4 => tcp(from, to, [RST, FIN | ACK][random.random_range(0..2)]),
@@ -75,7 +79,11 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
     let (.., frame) = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
     let mut is_forwarded = |name, flags| {
         world.change_ports(|port| Frontend { flags, ..port });
-        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        let context = Context {
+            ifindex: UPLINK,
+            xdp: name == UPLINK_XDP,
+            ..Context::default()
+        };
         world.run(Some(name), context, &frame).bytes != frame
     };
     // The tc program runs first, because it caches the next hop that XDP needs.
@@ -92,11 +100,20 @@ fn xdp_does_not_forward_to_encrypted_backend() {
     world.change_ports(|port| Frontend { flags: HASH, ..port });
     let (.., frame) = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
     let is_forwarded = |world: &mut World, name| {
-        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        let context = Context {
+            ifindex: UPLINK,
+            xdp: name == UPLINK_XDP,
+            ..Context::default()
+        };
         world.run(Some(name), context, &frame).bytes != frame
     };
     assert!(is_forwarded(&mut world, UPLINK_INGRESS) && is_forwarded(&mut world, UPLINK_XDP));
-    world.endpoint(Endpoint { id: RIA, node: ip(PEER), flags: ENCRYPTED, ..Endpoint::default() });
+    world.endpoint(Endpoint {
+        id: RIA,
+        node: ip(PEER),
+        flags: ENCRYPTED,
+        ..Endpoint::default()
+    });
     assert!(!is_forwarded(&mut world, UPLINK_XDP));
 }
 
@@ -107,7 +124,11 @@ fn xdp_relays_long_download_without_slow_path() {
     let mut run = |name, seq| {
         let reply = tcp(&format!("{NODE}:8080"), &format!("{NEIGHBOUR}:40000"), ACK).seq(seq, 1);
         let (.., frame) = At::Tunnel(INGRESS_VNI).frame(&reply.dmac(reply_mac(ip(NODE))));
-        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        let context = Context {
+            ifindex: UPLINK,
+            xdp: name == UPLINK_XDP,
+            ..Context::default()
+        };
         world.run(Some(name), context, &frame).result
     };
     run(UPLINK_INGRESS, 1);
@@ -133,8 +154,16 @@ fn compare(flags: u16) -> usize {
             loaded.clock.advance(Duration::from_micros(50));
             let frame = random_frame(&mut random);
             let run = |name, xdp| {
-                test_run(loaded.program(name), Context { ifindex: UPLINK, xdp, ..Context::default() }, &frame)
-                    .unwrap()
+                test_run(
+                    loaded.program(name),
+                    Context {
+                        ifindex: UPLINK,
+                        xdp,
+                        ..Context::default()
+                    },
+                    &frame,
+                )
+                .unwrap()
             };
             let (by_xdp, by_tc) = (run(UPLINK_XDP, true), run(UPLINK_INGRESS, false));
             if by_xdp.result == XDP_PASS {
@@ -142,7 +171,10 @@ fn compare(flags: u16) -> usize {
                 continue;
             }
             let is_reply = by_xdp.bytes.len() < frame.len();
-            assert_eq!((by_xdp.result, by_xdp.bytes[5]), (XDP_TX, if is_reply { 0x99 } else { 0x12 }));
+            assert_eq!(
+                (by_xdp.result, by_xdp.bytes[5]),
+                (XDP_TX, if is_reply { 0x99 } else { 0x12 })
+            );
             forwarded[usize::from(is_reply)] += 1;
             opened += usize::from(!is_reply && frame[23] == TCP && frame[47] == SYN);
             let is_same = by_tc.result == 7 && comparable(by_xdp, &frame) == comparable(by_tc, &frame);

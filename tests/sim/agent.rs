@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate};
-use mesh_core::id::{NodeId, SessionId, TaskId};
-use mesh_core::object::{NodeDescription, TaskState, TaskStatus};
-use mesh_core::time::Timestamp;
+use mesh_agent::session::delivery::Delivery;
+use mesh_model::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate};
+use mesh_model::id::{NodeId, SessionId, TaskId};
+use mesh_model::object::{ContainerStatus, NodeDescription, TaskState, TaskStatus};
+use mesh_model::time::Timestamp;
+use tokio::time::Instant;
 
 use crate::network::MS;
+use crate::plan::{Bug, Plan, SECOND};
 use crate::rng::Rng;
 
 /// A message from an agent to its manager.
@@ -31,6 +35,10 @@ pub enum ManagerMessage {
     Update(Box<AssignmentUpdate>),
     /// All status reports of this session up to this sequence number are committed.
     Acknowledged(u64),
+    /// The reply to a heartbeat.
+    Heartbeat {
+        cannot_store: bool,
+    },
     /// The session has ended or was refused. Holds the Raft ID of the probable leader, if known.
     Closed(Option<u64>),
 }
@@ -50,6 +58,10 @@ struct LocalTask {
     due: u64,
     stopping: bool,
     reported: Reported,
+    /// The time at which the task's process has failed, unless it runs again.
+    failed_at: Option<u64>,
+    /// Number of restarts by the agent itself.
+    restarts: u32,
 }
 
 /// The progress of reporting a task's current state to the leader.
@@ -81,6 +93,10 @@ pub struct Agent {
     pub faults_ended: bool,
     /// Injected bug: on reconnecting, the agent treats unacknowledged reports as acknowledged.
     forgetful: bool,
+    /// The agent's real record of whether its session works.
+    pub delivery: Delivery,
+    /// The instant that stands for the virtual time 0.
+    epoch: Instant,
     /// Deadline for the session's first assignment update, or `None` once it has arrived.
     open_deadline: Option<u64>,
     set: AssignmentSet,
@@ -96,7 +112,7 @@ pub struct Agent {
 pub const AGENT_STEP: u64 = 40 * MS;
 
 impl Agent {
-    pub fn new(index: usize, node: NodeId, forgetful: bool) -> Self {
+    pub fn new(index: usize, node: NodeId, plan: &Plan) -> Self {
         Self {
             index,
             node,
@@ -108,7 +124,9 @@ impl Agent {
             last_arrival: 0,
             broken: None,
             faults_ended: false,
-            forgetful,
+            forgetful: plan.bug == Some(Bug::LostStatus),
+            delivery: Delivery::default(),
+            epoch: Instant::now(),
             open_deadline: None,
             set: AssignmentSet::default(),
             version: 0,
@@ -137,9 +155,26 @@ impl Agent {
     pub fn crash(&mut self) {
         self.up = false;
         self.incarnation += 1;
-        self.link = None;
+        self.disconnect();
         self.tasks.clear();
         (self.set, self.version) = (AssignmentSet::default(), 0);
+    }
+
+    /// Makes every running task crash.
+    pub fn kill_tasks(&mut self, now: u64) {
+        for local in self
+            .tasks
+            .values_mut()
+            .filter(|it| it.state == TaskState::Running)
+        {
+            local.state = TaskState::Failed;
+            local.failed_at = Some(now);
+            local.reported = Reported::No;
+        }
+    }
+
+    fn instant(&self, now: u64) -> Instant {
+        self.epoch + Duration::from_nanos(now)
     }
 
     /// Pauses the agent until the time `until`, so that its events are deferred. An existing pause is never shortened,
@@ -157,7 +192,10 @@ impl Agent {
 
     /// Returns the version and digest of the agent's assignments, or `None` if it has none.
     pub fn held(&self) -> Option<AssignmentDigest> {
-        let held = AssignmentDigest { version: self.version, digest: self.set.digest() };
+        let held = AssignmentDigest {
+            version: self.version,
+            digest: self.set.digest(),
+        };
         Some(held).filter(|held| held.version > 0)
     }
 
@@ -167,7 +205,8 @@ impl Agent {
     }
 
     /// Marks the status reports up to sequence number `number` as acknowledged.
-    pub fn acknowledge(&mut self, number: u64) {
+    pub fn acknowledge(&mut self, number: u64, now: u64) {
+        self.delivery.acknowledge(number, self.instant(now));
         for task in self.tasks.values_mut() {
             if matches!(task.reported, Reported::Sent(sent) if sent <= number) {
                 task.reported = Reported::Acknowledged;
@@ -179,12 +218,21 @@ impl Agent {
         self.link = Some(link);
         self.open_deadline = Some(now + 1_500 * MS);
         self.number = 0;
-        for task in self.tasks.values_mut().filter(|task| matches!(task.reported, Reported::Sent(_))) {
-            task.reported = if self.forgetful { Reported::Acknowledged } else { Reported::No };
+        for task in self
+            .tasks
+            .values_mut()
+            .filter(|task| matches!(task.reported, Reported::Sent(_)))
+        {
+            task.reported = if self.forgetful {
+                Reported::Acknowledged
+            } else {
+                Reported::No
+            };
         }
     }
 
     pub fn disconnect(&mut self) {
+        self.delivery.end_session();
         self.link = None;
     }
 
@@ -200,12 +248,19 @@ impl Agent {
 
     /// Returns the IDs of the tasks that are running on this agent.
     pub fn running(&self) -> impl Iterator<Item = TaskId> {
-        self.tasks.iter().filter(|(_, task)| task.state == TaskState::Running).map(|(id, _)| *id)
+        self.tasks
+            .iter()
+            .filter(|(_, task)| task.state == TaskState::Running)
+            .map(|(id, _)| *id)
     }
 
     /// Describes the agent's view of a task, for failure messages.
     pub fn describe(&self, task: TaskId) -> String {
-        let assigned = self.set.tasks.get(&task).map(|task| (task.desired_state, task.status.state));
+        let assigned = self
+            .set
+            .tasks
+            .get(&task)
+            .map(|task| (task.desired_state, task.status.state));
         format!(
             "assigned {assigned:?}, local {:?}, up {}, link {:?}",
             self.tasks.get(&task),
@@ -219,7 +274,9 @@ impl Agent {
         if self.set.apply_update(&mut self.version, update).is_err() {
             return false;
         }
-        self.open_deadline = None;
+        if self.open_deadline.take().is_some() {
+            self.delivery.begin_session();
+        }
         self.reconcile_tasks(now, rng);
         true
     }
@@ -241,7 +298,17 @@ impl Agent {
                         (false, false) => TaskState::Accepted,
                     };
                     let due = now + rng.between(5 * MS, 200 * MS);
-                    self.tasks.insert(*id, LocalTask { state, due, stopping: stop, reported: Reported::No });
+                    self.tasks.insert(
+                        *id,
+                        LocalTask {
+                            state,
+                            due,
+                            stopping: stop,
+                            reported: Reported::No,
+                            failed_at: None,
+                            restarts: 0,
+                        },
+                    );
                 }
             }
         }
@@ -253,12 +320,17 @@ impl Agent {
     /// Advances the tasks to `now` and returns the messages to send to the manager.
     pub fn step(&mut self, now: u64, rng: &mut Rng) -> Vec<AgentMessage> {
         for (id, local) in &mut self.tasks {
-            let wanted = self.set.tasks.get(id).map_or(TaskState::Remove, |task| task.desired_state);
+            let wanted = self
+                .set
+                .tasks
+                .get(id)
+                .map_or(TaskState::Remove, |task| task.desired_state);
             local.step(wanted, now, rng, self.faults_ended);
         }
         let set = &self.set;
         let known = |local: &LocalTask| local.state.is_final() && local.reported == Reported::Acknowledged;
-        self.tasks.retain(|id, local| set.tasks.contains_key(id) || !known(local));
+        self.tasks
+            .retain(|id, local| set.tasks.contains_key(id) || !known(local));
         if self.link.is_none() || self.open_deadline.is_some() {
             return Vec::new();
         }
@@ -276,9 +348,35 @@ impl Agent {
         reports
     }
 
+    /// During an outage, runs the failed tasks again whose restart delay has passed, like `agent/local_restart.rs` in
+    /// [`mesh_agent`].
+    pub fn restart_failed_tasks(&mut self, now: u64) {
+        if self.delivery.outage(self.instant(now)).is_none() {
+            return;
+        }
+        for (id, local) in self.tasks.iter_mut().filter(|(_, local)| !local.stopping) {
+            let Some((task, failed_at)) = self.set.tasks.get(id).zip(local.failed_at) else {
+                continue;
+            };
+            let waited = now - failed_at;
+            if waited >= SECOND && Duration::from_nanos(waited) >= task.spec.restart.delay {
+                local.state = TaskState::Running;
+                local.failed_at = None;
+                local.restarts += 1;
+                local.reported = Reported::No;
+            }
+        }
+    }
+
     fn statuses(&mut self, now: u64) -> Option<AgentMessage> {
+        if self.delivery.is_paused() {
+            return None;
+        }
         let number = self.number + 1;
-        let unreported = self.tasks.iter_mut().filter(|(_, local)| local.reported == Reported::No);
+        let unreported = self
+            .tasks
+            .iter_mut()
+            .filter(|(_, local)| local.reported == Reported::No);
         let statuses: Vec<_> = unreported
             .map(|(id, local)| {
                 local.reported = Reported::Sent(number);
@@ -288,7 +386,10 @@ impl Agent {
                     timestamp: Timestamp(now),
                     message: String::new(),
                     err: String::new(),
-                    container: None,
+                    container: (local.restarts > 0).then(|| ContainerStatus {
+                        restarts: local.restarts,
+                        ..ContainerStatus::default()
+                    }),
                 };
                 (*id, status)
             })
@@ -297,7 +398,7 @@ impl Agent {
         if statuses.is_empty() && self.number > 0 {
             return None;
         }
-        self.number = number;
+        self.number = self.delivery.send(self.instant(now));
         Some(AgentMessage::Statuses(number, statuses))
     }
 }
@@ -326,6 +427,7 @@ impl LocalTask {
         if next != self.state {
             self.reported = Reported::No;
         }
+        self.failed_at = (next == TaskState::Failed).then_some(now);
         self.state = next;
     }
 }

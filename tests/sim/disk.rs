@@ -12,16 +12,30 @@ struct PowerCut {
     done: bool,
 }
 
+/// A lasting fault that keeps a disk from completing any operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskFault {
+    /// Operations return I/O errors. The manager writes again only after a restart.
+    Fails,
+    /// Operations block, and complete when the fault ends.
+    Hangs,
+}
+
 /// A disk whose synced contents survive a crash of its manager.
 #[derive(Debug)]
 pub struct SimDisk {
     inner: MemoryDisk,
     cut: Option<PowerCut>,
+    pub fault: Option<DiskFault>,
 }
 
 impl SimDisk {
     pub fn new(saved: PersistentState) -> Self {
-        Self { inner: MemoryDisk::create(saved), cut: None }
+        Self {
+            inner: MemoryDisk::create(saved),
+            cut: None,
+            fault: None,
+        }
     }
 
     /// Schedules a power failure. `after` is the number of disk operations that succeed before the failure. If `done`
@@ -55,8 +69,13 @@ impl SimDisk {
         &mut self,
         operation: impl FnOnce(&mut MemoryDisk) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
-        let gone = Err(DiskError::io("simulated".as_ref(), "reach", std::io::Error::other("power cut")));
+        let gone = Err(DiskError::io(
+            "simulated".as_ref(),
+            "reach",
+            std::io::Error::other("power cut"),
+        ));
         match &mut self.cut {
+            _ if self.fault.is_some() => gone,
             None => operation(&mut self.inner),
             Some(cut) if cut.after > 0 => {
                 cut.after -= 1;

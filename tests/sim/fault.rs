@@ -1,6 +1,9 @@
 //! Injects random faults into the simulation.
 
+mod half_alive;
+
 use crate::agent::Agent;
+use crate::disk::DiskFault;
 use crate::network::{Host, MS};
 use crate::plan::SECOND;
 use crate::report::Report;
@@ -28,10 +31,17 @@ pub enum Fault {
     Leave,
     Transfer,
     ClockStep,
+    DiskFails,
+    DiskHangs,
+    /// A manager's log entries do not reach the others. As the leader, it accepts sessions and raises no alarm.
+    CannotCommit,
 }
 
-/// All kinds of faults except clock steps, which have their own schedule. The last four are membership and
-/// leadership changes.
+/// The faults that leave a manager half alive. They occur only if the plan calls for them.
+const HALF_ALIVE_FAULTS: [Fault; 3] = [Fault::DiskFails, Fault::DiskHangs, Fault::CannotCommit];
+
+/// All kinds of faults except the half-alive faults and clock steps, which have their own schedule. The last four are
+/// membership and leadership changes.
 pub const FAULTS: [Fault; 17] = [
     Fault::Crash,
     Fault::CrashAtDisk,
@@ -62,7 +72,10 @@ const CLOCK_OFFSETS: [i64; 7] = [0, 3, -3, 600, -600, 80 * 86_400, -80 * 86_400]
 impl World {
     /// Attempts a random change of the Raft membership or leader, and schedules the next attempt.
     pub fn change_members(&mut self) {
-        let step = *self.rng.pick(&FAULTS[FAILURE_KINDS..]).expect("the list should not be empty");
+        let step = *self
+            .rng
+            .pick(&FAULTS[FAILURE_KINDS..])
+            .expect("the list should not be empty");
         if self.apply_membership_fault(step) {
             self.report.count(step);
             self.trace(&("step", step, self.now));
@@ -73,7 +86,12 @@ impl World {
 
     /// Injects a random fault and schedules the next one.
     pub fn inject_next_fault(&mut self) {
-        let fault = *self.rng.pick(&FAULTS[..FAILURE_KINDS]).expect("the list should not be empty");
+        let kinds = if self.plan.is_half_alive && self.rng.chance(250) {
+            &HALF_ALIVE_FAULTS[..]
+        } else {
+            &FAULTS[..FAILURE_KINDS]
+        };
+        let fault = *self.rng.pick(kinds).expect("the list should not be empty");
         self.inject(fault);
         let pause = self.rng.between(200 * MS, 2_500 * MS);
         self.schedule(pause, Event::Fault);
@@ -129,11 +147,18 @@ impl World {
                 self.schedule(duration, Event::FreeDisk(manager));
                 true
             }
+            Fault::DiskFails | Fault::DiskHangs | Fault::CannotCommit => {
+                let id = self.leader().filter(|_| self.rng.chance(700)).unwrap_or(manager);
+                self.impair(id, fault);
+                self.schedule(3 * duration, Event::Repair(id));
+                true
+            }
             Fault::Partition => self.partition(duration),
             Fault::IsolateLeader => self.isolate_leader(duration),
             Fault::OneWay => {
                 let other = *self.rng.pick(&managers).expect("the list should not be empty");
-                self.network.block_one_way(Host::Manager(manager), Host::Manager(other));
+                self.network
+                    .block_one_way(Host::Manager(manager), Host::Manager(other));
                 self.schedule(duration, Event::Heal);
                 manager != other
             }
@@ -158,7 +183,10 @@ impl World {
             }
             Fault::ClockStep => {
                 let id = self.leader().filter(|_| self.rng.chance(700)).unwrap_or(manager);
-                let seconds = *self.rng.pick(&CLOCK_OFFSETS).expect("the list should not be empty");
+                let seconds = *self
+                    .rng
+                    .pick(&CLOCK_OFFSETS)
+                    .expect("the list should not be empty");
                 self.manager(id).clock_step = seconds * SECOND.cast_signed();
                 self.schedule_flush(id);
                 true
@@ -168,6 +196,25 @@ impl World {
             Fault::Join | Fault::Promote | Fault::Leave | Fault::Transfer => {
                 self.apply_membership_fault(fault)
             }
+        }
+    }
+
+    /// Injects one of the [`HALF_ALIVE_FAULTS`] into manager `id`, until [`Self::repair`] is called.
+    fn impair(&mut self, id: u64, fault: Fault) {
+        let manager = self.manager(id);
+        match fault {
+            Fault::DiskFails => manager.disk.fault = Some(DiskFault::Fails),
+            Fault::DiskHangs => manager.disk.fault = Some(DiskFault::Hangs),
+            _ => manager.loses_entries = true,
+        }
+    }
+
+    /// Ends the half-alive faults of manager `id`. A failed disk needs a restart of the manager.
+    pub fn repair(&mut self, id: u64) {
+        let manager = self.manager(id);
+        manager.loses_entries = false;
+        if manager.disk.fault.take() == Some(DiskFault::Fails) {
+            self.crash_manager(id);
         }
     }
 
@@ -185,8 +232,12 @@ impl World {
     /// Disconnects the leader from the other managers in both directions. Its agents can still reach it.
     fn isolate_leader(&mut self, duration: u64) -> bool {
         let Some(leader) = self.leader() else { return false };
-        let others: Vec<_> =
-            self.managers.keys().filter(|id| **id != leader).map(|id| Host::Manager(*id)).collect();
+        let others: Vec<_> = self
+            .managers
+            .keys()
+            .filter(|id| **id != leader)
+            .map(|id| Host::Manager(*id))
+            .collect();
         self.network.partition(&[Host::Manager(leader)], &others);
         self.schedule(duration, Event::Heal);
         !others.is_empty()
@@ -207,7 +258,14 @@ impl World {
 
     /// Restarts a worker's daemon, which first announces the restart to its manager. The worker's tasks keep running.
     fn restart_agent(&mut self, index: usize) -> bool {
-        let Agent { up: true, link: Some(link), .. } = self.agents[index] else { return false };
+        let Agent {
+            up: true,
+            link: Some(link),
+            ..
+        } = self.agents[index]
+        else {
+            return false;
+        };
         self.send_to_manager(index, crate::agent::AgentMessage::Restarting);
         self.agents[index].disconnect();
         let until = self.now + self.rng.between(100 * MS, 2 * SECOND);
@@ -221,6 +279,7 @@ impl World {
         self.network.heal();
         self.faults_ended = true;
         for id in self.managers.keys().copied().collect::<Vec<_>>() {
+            self.repair(id);
             let manager = self.manager(id);
             manager.disk.limit_appends(None);
             manager.disk.keep_power();

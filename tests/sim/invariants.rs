@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use mesh_core::id::{NetworkId, ServiceId, TaskId};
-use mesh_core::object::TaskState;
-use mesh_core::port::{Port, Protocol, PublishMode};
 use mesh_core::store::{Change, Store};
+use mesh_model::id::{NetworkId, ServiceId, TaskId};
+use mesh_model::object::TaskState;
+use mesh_model::port::{Port, Protocol, PublishMode};
 use mesh_raft::members::Members;
+
+use crate::surfaces::{self, Disagreement};
 
 /// A violated invariant.
 #[derive(Debug, thiserror::Error)]
@@ -27,13 +29,26 @@ pub enum Violation {
     #[error("{what} is missing although its creation was acknowledged")]
     Lost { what: String },
     #[error("task {task} moved backwards from {from:?} to {to:?}")]
-    Backwards { task: TaskId, from: TaskState, to: TaskState },
+    Backwards {
+        task: TaskId,
+        from: TaskState,
+        to: TaskState,
+    },
     #[error("{what} was allocated to both {one} and {other}")]
-    Duplicate { what: String, one: String, other: String },
+    Duplicate {
+        what: String,
+        one: String,
+        other: String,
+    },
     #[error("manager {manager} stopped: {reason}")]
     Stopped { manager: u64, reason: String },
     #[error("the stack is inconsistent: {what}")]
     Stack { what: &'static str },
+    #[error("the commands disagree on service {service}: {disagreement}")]
+    Surfaces {
+        service: String,
+        disagreement: Disagreement,
+    },
     #[error("the run panicked; see the panic message above")]
     Panic,
     #[error("managers {manager} and {other} disagree on the Raft membership at index {index}")]
@@ -75,28 +90,58 @@ impl Invariants {
     /// Records that `manager` is the leader of `term`. Fails if that term already has a different leader.
     pub fn leads(&mut self, manager: u64, term: u64) -> Result<(), Violation> {
         let one = *self.leaders.entry(term).or_insert(manager);
-        if one == manager { Ok(()) } else { Err(Violation::TwoLeaders { term, one, other: manager }) }
+        if one == manager {
+            Ok(())
+        } else {
+            Err(Violation::TwoLeaders {
+                term,
+                one,
+                other: manager,
+            })
+        }
     }
 
     /// Checks that a leader has applied every entry that was acknowledged in its `term` or earlier. Later terms are
     /// excluded, because a partitioned leader cannot know about them.
     pub fn check_leader_complete(&self, manager: u64, term: u64, applied: u64) -> Result<(), Violation> {
-        let acked = self.acked.range(..=term).map(|(_, index)| *index).max().unwrap_or(0);
-        if applied >= acked { Ok(()) } else { Err(Violation::Forgotten { manager, acked, applied }) }
+        let acked = self
+            .acked
+            .range(..=term)
+            .map(|(_, index)| *index)
+            .max()
+            .unwrap_or(0);
+        if applied >= acked {
+            Ok(())
+        } else {
+            Err(Violation::Forgotten {
+                manager,
+                acked,
+                applied,
+            })
+        }
     }
 
     /// Checks the `store` of `manager` after applying entry `index`. It must equal every other manager's store at that
-    /// index and contain no duplicate allocations.
+    /// index, contain no duplicate allocations, and look the same to all commands.
     pub fn applied(&mut self, manager: u64, index: u64, store: &Store) -> Result<(), Violation> {
         let digest = store.digest();
         if let Some(&(first, other)) = self.digests.get(&index) {
             // An equal store has already passed the checks below.
-            return if first == digest { Ok(()) } else { Err(Violation::Diverged { index, manager, other }) };
+            return if first == digest {
+                Ok(())
+            } else {
+                Err(Violation::Diverged {
+                    index,
+                    manager,
+                    other,
+                })
+            };
         }
         self.digests.insert(index, (digest, manager));
         self.check_ids(store)?;
         crate::stack::check(store).map_err(|what| Violation::Stack { what })?;
-        check_allocations(store)
+        check_allocations(store)?;
+        surfaces::check(store, surfaces::time_of_check(store))
     }
 
     /// Checks that `manager` reports the same Raft membership at log index `index` as the other managers did. Skips
@@ -105,8 +150,19 @@ impl Invariants {
         if index == 0 {
             return Ok(());
         }
-        let (first, other) = self.members.entry(index).or_insert_with(|| (members.clone(), manager));
-        if first == members { Ok(()) } else { Err(Violation::Members { index, manager, other: *other }) }
+        let (first, other) = self
+            .members
+            .entry(index)
+            .or_insert_with(|| (members.clone(), manager));
+        if first == members {
+            Ok(())
+        } else {
+            Err(Violation::Members {
+                index,
+                manager,
+                other: *other,
+            })
+        }
     }
 
     /// Checks that no VNI or endpoint ID is ever reused for a different object.
@@ -128,17 +184,34 @@ impl Invariants {
 /// Checks that a read is not stale. `applied` is the log index at which `manager` served the read. `acked` is the log
 /// index of a write that was acknowledged before the read began. Fails if `applied` is less than `acked`.
 pub fn check_read(manager: u64, acked: u64, applied: u64) -> Result<(), Violation> {
-    if applied >= acked { Ok(()) } else { Err(Violation::StaleRead { manager, acked, applied }) }
+    if applied >= acked {
+        Ok(())
+    } else {
+        Err(Violation::StaleRead {
+            manager,
+            acked,
+            applied,
+        })
+    }
 }
 
 /// Checks that no change moves a task's actual or desired state backwards.
 pub fn changed(changes: &[Change]) -> Result<(), Violation> {
     for change in changes {
         let Change::Task(delta) = change else { continue };
-        let (Some(old), Some(new)) = (&delta.old, &delta.new) else { continue };
-        for (from, to) in [(old.status.state, new.status.state), (old.desired_state, new.desired_state)] {
+        let (Some(old), Some(new)) = (&delta.old, &delta.new) else {
+            continue;
+        };
+        for (from, to) in [
+            (old.status.state, new.status.state),
+            (old.desired_state, new.desired_state),
+        ] {
             if to < from {
-                return Err(Violation::Backwards { task: new.id, from, to });
+                return Err(Violation::Backwards {
+                    task: new.id,
+                    from,
+                    to,
+                });
             }
         }
     }
@@ -153,7 +226,11 @@ fn check_same_owner<T: PartialEq + fmt::Display>(
     if one == other {
         return Ok(());
     }
-    Err(Violation::Duplicate { what: what.to_string(), one: one.to_string(), other: other.to_string() })
+    Err(Violation::Duplicate {
+        what: what.to_string(),
+        one: one.to_string(),
+        other: other.to_string(),
+    })
 }
 
 /// Checks that no address or ingress port has two owners, ignoring tasks that have finished. Inspects the objects
@@ -162,24 +239,43 @@ pub fn check_allocations(store: &Store) -> Result<(), Violation> {
     let mut addresses: BTreeMap<(NetworkId, IpAddr), String> = BTreeMap::new();
     let mut claim =
         |network, address, owner: String| match addresses.insert((network, address), owner.clone()) {
-            Some(one) => Err(Violation::Duplicate { what: format!("address {address}"), one, other: owner }),
+            Some(one) => Err(Violation::Duplicate {
+                what: format!("address {address}"),
+                one,
+                other: owner,
+            }),
             None => Ok(()),
         };
     let mut ports: BTreeMap<(Port, Protocol), ServiceId> = BTreeMap::new();
     for network in store.networks() {
-        claim(network.id, network.gateway, format!("the gateway of {}", network.spec.name))?;
+        claim(
+            network.id,
+            network.gateway,
+            format!("the gateway of {}", network.spec.name),
+        )?;
     }
     for service in store.services() {
         for (network, address) in &service.endpoint.vips {
             claim(*network, *address, format!("service {}", service.id))?;
         }
-        let published = service.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Ingress);
+        let published = service
+            .endpoint
+            .ports
+            .iter()
+            .filter(|port| port.mode == PublishMode::Ingress);
         for port in published {
             let one = *ports.entry((port.published, port.protocol)).or_insert(service.id);
-            check_same_owner(format_args!("port {}/{}", port.published, port.protocol), &one, &service.id)?;
+            check_same_owner(
+                format_args!("port {}/{}", port.published, port.protocol),
+                &one,
+                &service.id,
+            )?;
         }
     }
-    for task in store.tasks().filter(|task| task.status.state <= TaskState::Running) {
+    for task in store
+        .tasks()
+        .filter(|task| task.status.state <= TaskState::Running)
+    {
         for endpoint in &task.endpoints {
             claim(endpoint.network, endpoint.address, format!("task {}", task.id))?;
         }
@@ -214,12 +310,16 @@ impl Expected {
     pub fn check(&self, store: &Store) -> Result<(), Violation> {
         for (id, name) in &self.services {
             if store.service(*id).is_none() && !self.removed.contains(&id.bits()) {
-                return Err(Violation::Lost { what: format!("service {name} ({id})") });
+                return Err(Violation::Lost {
+                    what: format!("service {name} ({id})"),
+                });
             }
         }
         for (id, name) in &self.networks {
             if store.network(*id).is_none() && !self.removed.contains(&id.bits()) {
-                return Err(Violation::Lost { what: format!("network {name} ({id})") });
+                return Err(Violation::Lost {
+                    what: format!("network {name} ({id})"),
+                });
             }
         }
         Ok(())

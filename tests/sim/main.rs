@@ -23,6 +23,7 @@ mod report;
 mod rng;
 mod sessions;
 mod stack;
+mod surfaces;
 mod world;
 
 use std::sync::Mutex;
@@ -35,13 +36,22 @@ use world::World;
 
 fn from_environment(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+    )
 }
 
 /// Runs one simulation with the parameters in `plan`. A panic in the code under test is returned as a `Failure`.
 fn run_plan(plan: Plan) -> Result<Report, Failure> {
     let world = || World::new(plan).run();
-    let panicked = |_| Err(Failure { violation: Violation::Panic, trace: 0, events: 0 });
+    let panicked = |_| {
+        Err(Failure {
+            violation: Violation::Panic,
+            trace: 0,
+            events: 0,
+        })
+    };
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(world)).unwrap_or_else(panicked)
 }
 
@@ -62,7 +72,10 @@ fn first_failure(seeds: std::ops::Range<u64>) -> (Report, Option<(u64, Failure)>
                 return;
             }
             match run(seed) {
-                Ok(report) => total.lock().expect("the mutex should not be poisoned").add(&report),
+                Ok(report) => total
+                    .lock()
+                    .expect("the mutex should not be poisoned")
+                    .add(&report),
                 Err(failure) => {
                     let mut failed = failed.lock().expect("the mutex should not be poisoned");
                     if failed.as_ref().is_none_or(|(other, _)| seed < *other) {
@@ -89,6 +102,7 @@ fn first_failure(seeds: std::ops::Range<u64>) -> (Report, Option<(u64, Failure)>
 /// - The managers' stores are equal at the same log index.
 /// - A task never returns to an earlier state.
 /// - No address, VNI, endpoint ID or port is allocated twice.
+/// - The rollout, the problems, `service ls` and the metrics agree on every service.
 #[test]
 fn invariants_hold_under_random_faults() {
     if let Some(seed) = from_environment("SEED") {
@@ -116,6 +130,9 @@ fn same_seed_produces_same_sequence_of_events() {
         let first = run(seed).expect("the run should violate no invariant");
         let second = run(seed).expect("the run should violate no invariant");
         assert_eq!(first.trace, second.trace, "seed {seed}");
-        assert_ne!(first.trace, run(seed + 2).expect("the run should violate no invariant").trace);
+        assert_ne!(
+            first.trace,
+            run(seed + 2).expect("the run should violate no invariant").trace
+        );
     }
 }

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::assignment::AssignmentDigest;
-use mesh_core::id::{NodeId, SessionId};
 use mesh_core::leader::Leader;
-use mesh_core::object::NodeDescription;
 use mesh_core::store::{History, Store};
-use mesh_core::time::{ClockReading, SteadyClock, Timestamp};
+use mesh_model::assignment::AssignmentDigest;
+use mesh_model::id::{NodeId, SessionId};
+use mesh_model::object::NodeDescription;
+use mesh_model::time::{ClockReading, SteadyClock, Timestamp};
 use mesh_raft::proposal::ProposalId;
 use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::replica::{
@@ -19,7 +19,8 @@ use mesh_raft::replica::{
 use raft::eraftpb::Message;
 
 use crate::client::Op;
-use crate::disk::SimDisk;
+use crate::disk::{DiskFault, SimDisk};
+use crate::plan::SECOND;
 
 /// The component that submitted a Raft proposal and is waiting for the outcome.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,6 +50,8 @@ pub struct Manager {
     /// Whether Raft messages that arrive while the manager's process is frozen are dropped. Otherwise they are
     /// delivered after it resumes.
     pub drops_when_frozen: bool,
+    /// Whether the messages in which this manager sends log entries are lost. Its Raft heartbeats still arrive.
+    pub loses_entries: bool,
     /// The deliberate bug to enable in the Raft replica, if any.
     pub bug: Option<InjectedBug>,
 }
@@ -60,7 +63,10 @@ pub struct Process {
     pub history: History,
     pub leading: Option<Leading>,
     pub flush_is_due: bool,
-    pub disk_is_full: bool,
+    /// Whether the last write has found the disk full, failed or hung.
+    pub is_disk_blocked: bool,
+    /// The time at which the manager notices that its disk has failed or hangs, once a write has run into that fault.
+    pub alarm_at: Option<u64>,
     pub proposers: BTreeMap<ProposalId, Proposer>,
     /// Pending linearizable reads. Each value is the highest log index that had been acknowledged as committed when the
     /// read began. The read must see at least that index.
@@ -124,8 +130,11 @@ impl EffectSink for FlushOutput {
 impl Manager {
     /// Starts the manager from its disk. `seed` seeds the replica's random numbers for this start.
     pub fn boot(&mut self, seed: u64) -> Result<(), ReplicaError> {
-        let settings =
-            ReplicaConfig { raft: RaftParameters::default(), compaction: CompactionPolicy::default(), seed };
+        let settings = ReplicaConfig {
+            raft: RaftParameters::default(),
+            compaction: CompactionPolicy::default(),
+            seed,
+        };
         let mut replica = Replica::new(self.disk.crash(), settings)?;
         if let Some(injected) = self.bug {
             replica.inject(injected);
@@ -135,7 +144,8 @@ impl Manager {
             driver: Driver::new(replica),
             leading: None,
             flush_is_due: false,
-            disk_is_full: false,
+            is_disk_blocked: false,
+            alarm_at: None,
             proposers: BTreeMap::new(),
             reads: BTreeMap::new(),
             opening: BTreeMap::new(),
@@ -159,26 +169,69 @@ impl Manager {
     pub fn clocks(&self, world: u64) -> ClockReading {
         let elapsed = world + world / 10_000 * self.drift;
         let wall = Timestamp((elapsed + self.skew).saturating_add_signed(self.clock_step));
-        ClockReading { wall, monotonic: Duration::from_nanos(elapsed) }
+        ClockReading {
+            wall,
+            monotonic: Duration::from_nanos(elapsed),
+        }
     }
 
     pub fn replica(&self) -> Option<&Replica> {
         self.process.as_ref().map(|process| process.driver.replica())
     }
 
-    /// Writes the replica's pending state to disk. If an earlier write found the disk full, first tries to recover from
-    /// that error.
-    pub fn flush(&mut self) -> (FlushOutput, Result<(), FlushError>) {
+    /// Returns whether the manager knows at the virtual time `world` that it cannot write.
+    pub fn has_alarm(&self, world: u64) -> bool {
+        let alarm_at = self.process.as_ref().and_then(|process| process.alarm_at);
+        alarm_at.is_some_and(|at| at <= world)
+    }
+
+    pub fn is_only_voter(&self) -> bool {
+        self.replica()
+            .is_some_and(|it| it.members().is_only_voter(self.id))
+    }
+
+    /// Writes the replica's pending state to disk. If an earlier write was blocked, first tries to recover from that
+    /// error.
+    pub fn flush(&mut self, world: u64) -> (FlushOutput, Result<(), FlushError>) {
+        // These are the longest times that Raft's watchdog takes to detect a stall.
+        let stall_timeout = if self.is_only_voter() {
+            10 * SECOND
+        } else {
+            2 * SECOND
+        };
         let mut flushed = FlushOutput::default();
-        let Some(process) = &mut self.process else { return (flushed, Ok(())) };
+        let Some(process) = &mut self.process else {
+            return (flushed, Ok(()));
+        };
         process.flush_is_due = false;
-        let recovered =
-            if process.disk_is_full { mesh_raft::disk::Disk::recover(&mut self.disk) } else { Ok(()) };
+        let recovered = if process.is_disk_blocked {
+            mesh_raft::disk::Disk::recover(&mut self.disk)
+        } else {
+            Ok(())
+        };
         let result = match recovered {
             Ok(()) => process.driver.flush(&mut self.disk, &mut flushed),
             Err(error) => Err(error.into()),
         };
-        process.disk_is_full = matches!(&result, Err(FlushError::Disk(error)) if error.is_full());
+        let fault = self
+            .disk
+            .fault
+            .filter(|_| matches!(result, Err(FlushError::Disk(_))));
+        if fault == Some(DiskFault::Fails) && process.alarm_at.is_none() {
+            flushed
+                .messages
+                .extend(process.driver.replica().node().resignation());
+        }
+        process.alarm_at = fault.map(|fault| {
+            let delay = if fault == DiskFault::Hangs {
+                stall_timeout
+            } else {
+                0
+            };
+            process.alarm_at.unwrap_or(world + delay)
+        });
+        process.is_disk_blocked =
+            fault.is_some() || matches!(&result, Err(FlushError::Disk(error)) if error.is_full());
         (flushed, result)
     }
 }

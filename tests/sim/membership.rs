@@ -20,7 +20,12 @@ use crate::world::{Event, World};
 const LIVENESS_TIMEOUT: u64 = 5 * SECOND;
 
 /// The faults that are deliberately timed to coincide with a membership change.
-const CONCURRENT_FAULTS: [Fault; 4] = [Fault::Crash, Fault::IsolateLeader, Fault::Partition, Fault::Freeze];
+const CONCURRENT_FAULTS: [Fault; 4] = [
+    Fault::Crash,
+    Fault::IsolateLeader,
+    Fault::Partition,
+    Fault::Freeze,
+];
 
 /// Maximum number of managers in the Raft group. The simulation adds no manager once the group has this size.
 const MAX_MEMBERS: usize = 8;
@@ -46,13 +51,17 @@ impl World {
             return false;
         }
         let Some(leader) = self.leader() else { return false };
-        let Some(replica) = self.managers[&leader].replica() else { return false };
+        let Some(replica) = self.managers[&leader].replica() else {
+            return false;
+        };
         let members = replica.members().clone();
         let target = replica.node().transfer_target();
         match fault {
             Fault::Join => self.join_manager(leader, &members),
             Fault::Promote => {
-                let learner = members.iter().find(|(_, member)| member.kind == MemberKind::Learner);
+                let learner = members
+                    .iter()
+                    .find(|(_, member)| member.kind == MemberKind::Learner);
                 learner.is_some_and(|(id, _)| self.change(leader, MemberChange::Promote { id }))
             }
             Fault::Leave => self.remove_manager(leader, &members),
@@ -66,7 +75,9 @@ impl World {
     fn change(&mut self, at: u64, change: MemberChange) -> bool {
         self.proposals += 1;
         let id = mesh_raft::proposal::ProposalId(self.proposals);
-        let Some(process) = &mut self.manager(at).process else { return false };
+        let Some(process) = &mut self.manager(at).process else {
+            return false;
+        };
         let accepted = process.driver.replica_mut().change(id, change, false).is_ok();
         self.schedule_flush(at);
         self.trace(&("change", self.now, change, accepted));
@@ -120,6 +131,7 @@ impl World {
             drift,
             frozen_until: 0,
             drops_when_frozen: false,
+            loses_entries: false,
             bug: injected,
         };
         self.managers.insert(id, manager);
@@ -128,7 +140,10 @@ impl World {
     /// With a probability of 25%, schedules one of `CONCURRENT_FAULTS` within the next 80 ms.
     fn maybe_fault_now(&mut self) {
         if self.rng.chance(250) {
-            let fault = *self.rng.pick(&CONCURRENT_FAULTS).expect("the list should not be empty");
+            let fault = *self
+                .rng
+                .pick(&CONCURRENT_FAULTS)
+                .expect("the list should not be empty");
             let after = self.rng.under(80 * MS);
             self.schedule(after, Event::FaultNow(fault));
         }
@@ -136,7 +151,10 @@ impl World {
 
     /// Simulates a deliberate bug: makes manager `id` a Raft voter without checking that it responds.
     fn add_voter_unchecked(&mut self, leader: u64, id: u64) -> bool {
-        let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
+        let mut single = ConfChangeSingle {
+            node_id: id,
+            ..ConfChangeSingle::default()
+        };
         single.set_change_type(ConfChangeType::AddNode);
         let mut change = ConfChangeV2::default();
         change.mut_changes().push(single);
@@ -151,9 +169,15 @@ impl World {
         let fresh = [self.last_manager, self.last_manager + 1];
         self.last_manager += 1;
         let mut change = ConfChangeV2::default();
-        let gone = voters.iter().filter(|id| **id != leader).map(|id| (*id, ConfChangeType::RemoveNode));
+        let gone = voters
+            .iter()
+            .filter(|id| **id != leader)
+            .map(|id| (*id, ConfChangeType::RemoveNode));
         for (id, kind) in gone.chain(fresh.map(|id| (id, ConfChangeType::AddNode))) {
-            let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
+            let mut single = ConfChangeSingle {
+                node_id: id,
+                ..ConfChangeSingle::default()
+            };
             single.set_change_type(kind);
             change.mut_changes().push(single);
         }
@@ -171,10 +195,13 @@ impl World {
     /// may never learn of its removal, but must not disrupt the group.
     fn remove_manager(&mut self, leader: u64, members: &Members) -> bool {
         let ids: Vec<u64> = members.iter().map(|(id, _)| id).collect();
-        let Some(id) = self.rng.pick(&ids).copied().filter(|_| ids.len() > MIN_MEMBERS) else { return false };
+        let Some(id) = self.rng.pick(&ids).copied().filter(|_| ids.len() > MIN_MEMBERS) else {
+            return false;
+        };
         if id == leader {
-            let target =
-                self.managers[&leader].replica().and_then(|replica| replica.node().transfer_target());
+            let target = self.managers[&leader]
+                .replica()
+                .and_then(|replica| replica.node().transfer_target());
             return target.is_some_and(|target| {
                 self.input(leader, Input::Transfer(target));
                 true
@@ -186,7 +213,9 @@ impl World {
     /// Records the Raft configuration that manager `id` has applied. Fails if this manager and another manager disagree
     /// about the members of the Raft group.
     pub fn watch_members(&mut self, id: u64) -> Result<(), Violation> {
-        let Some(replica) = self.managers[&id].replica() else { return Ok(()) };
+        let Some(replica) = self.managers[&id].replica() else {
+            return Ok(());
+        };
         let applied = replica.applied().index;
         if applied > self.watch.applied {
             let conf = replica.conf_state();
@@ -216,10 +245,14 @@ impl World {
         }
         let healthy = *self.watch.healthy_since.get_or_insert(now);
         if now > LIVENESS_TIMEOUT + healthy.max(self.watch.led_at) {
-            return Err(Violation::NoLeader { seconds: (now - healthy.max(self.watch.led_at)) / SECOND });
+            return Err(Violation::NoLeader {
+                seconds: (now - healthy.max(self.watch.led_at)) / SECOND,
+            });
         }
         if now > LIVENESS_TIMEOUT + healthy.max(self.watch.not_joint_at) {
-            return Err(Violation::Joint { seconds: (now - healthy.max(self.watch.not_joint_at)) / SECOND });
+            return Err(Violation::Joint {
+                seconds: (now - healthy.max(self.watch.not_joint_at)) / SECOND,
+            });
         }
         Ok(())
     }
@@ -229,18 +262,31 @@ impl World {
     /// must also all reach each other, and the network must not lose or slow down packets.
     fn quorum_is_up(&self) -> bool {
         let runs = |id: &&u64| {
-            let manager = self.managers.get(*id).filter(|manager| manager.frozen_until <= self.now);
-            manager.and_then(|manager| manager.process.as_ref()).is_some_and(|process| !process.disk_is_full)
+            let manager = self
+                .managers
+                .get(*id)
+                .filter(|manager| manager.frozen_until <= self.now);
+            manager
+                .and_then(|manager| manager.process.as_ref())
+                .is_some_and(|process| !process.is_disk_blocked)
         };
         let conf = &self.watch.conf;
         let majority = |voters: &Vec<u64>| voters.iter().filter(runs).count() * 2 > voters.len();
         let up =
             majority(&conf.voters) && (conf.voters_outgoing.is_empty() || majority(&conf.voters_outgoing));
-        let voters: Vec<u64> =
-            conf.voters.iter().chain(&conf.voters_outgoing).filter(runs).copied().collect();
+        let voters: Vec<u64> = conf
+            .voters
+            .iter()
+            .chain(&conf.voters_outgoing)
+            .filter(runs)
+            .copied()
+            .collect();
         let reaches = |one: &u64| {
-            voters.iter().all(|other| self.network.reaches(Host::Manager(*one), Host::Manager(*other)))
+            voters
+                .iter()
+                .all(|other| self.network.reaches(Host::Manager(*one), Host::Manager(*other)))
         };
-        up && self.network.loss == 0 && self.network.slowed == 0 && voters.iter().all(reaches)
+        let replicates = self.managers.values().all(|manager| !manager.loses_entries);
+        up && replicates && self.network.loss == 0 && self.network.slowed == 0 && voters.iter().all(reaches)
     }
 }

@@ -33,7 +33,13 @@ pub struct Network {
 
 impl Network {
     pub fn healthy() -> Self {
-        Self { loss: 0, twice: 0, slowed: 0, slow: MS, cut: BTreeSet::new() }
+        Self {
+            loss: 0,
+            twice: 0,
+            slowed: 0,
+            slow: MS,
+            cut: BTreeSet::new(),
+        }
     }
 
     /// Blocks all traffic between the hosts in `one` and the hosts in `other`, in both directions.
@@ -72,6 +78,10 @@ impl Network {
     /// Returns a random delay for one packet, in nanoseconds.
     pub fn delay(&self, rng: &mut Rng) -> u64 {
         let base = rng.between(MS / 10, 2 * MS);
-        if rng.chance(self.slowed) { base + rng.under(self.slow) } else { base }
+        if rng.chance(self.slowed) {
+            base + rng.under(self.slow)
+        } else {
+            base
+        }
     }
 }

@@ -19,6 +19,8 @@ pub struct Plan {
     pub recovery_time: u64,
     /// A bug to inject, to check that the simulation detects it.
     pub bug: Option<Bug>,
+    /// Whether managers can be half alive, and agents restart their tasks without a working session.
+    pub is_half_alive: bool,
 }
 
 /// A bug that can be injected.
@@ -68,6 +70,14 @@ impl Plan {
             _ => 1,
         };
         let agents = 3 + usize::try_from(seed % 3).expect("a number below 3 should fit in a usize");
-        Self { seed, managers, agents, fault_time: 25 * SECOND, recovery_time: 60 * SECOND, bug: None }
+        Self {
+            seed,
+            managers,
+            agents,
+            fault_time: 25 * SECOND,
+            recovery_time: 60 * SECOND,
+            bug: None,
+            is_half_alive: false,
+        }
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_core::id::TaskId;
-use mesh_core::object::{NodeState, Task, TaskState};
-use mesh_core::spec::{Availability, ServiceMode};
 use mesh_core::store::{Store, Transaction};
+use mesh_model::id::TaskId;
+use mesh_model::object::{NodeState, Task, TaskState};
+use mesh_model::spec::{Availability, ServiceMode};
 
 use crate::client::{self, Op};
 use crate::manager::Proposer;
@@ -22,13 +22,22 @@ impl World {
         let random = *self.rng.pick(&managers).expect("the list should not be empty");
         if self.rng.chance(250) {
             let (incarnation, acked) = (self.managers[&random].incarnation, self.invariants.acked());
-            self.schedule(0, Event::Read { manager: random, incarnation, acked });
+            self.schedule(
+                0,
+                Event::Read {
+                    manager: random,
+                    incarnation,
+                    acked,
+                },
+            );
         }
         let target = self.leader().filter(|_| !self.rng.chance(100)).unwrap_or(random);
         if self.managers[&target].frozen_until > self.now {
             return;
         }
-        let Some((op, removed, transaction)) = self.next_operation(target) else { return };
+        let Some((op, removed, transaction)) = self.next_operation(target) else {
+            return;
+        };
         // If the request removes an object, tell the test's checks that the object may disappear. Do this before
         // sending the request, without waiting to see whether it succeeds.
         if let Some(bits) = removed {
@@ -41,7 +50,10 @@ impl World {
         let manager = &self.managers[&target];
         let process = manager.process.as_ref()?;
         let (store, now) = (process.driver.replica().store(), manager.now(self.now));
-        let joins = self.agents.iter().find_map(|agent| client::join(store, agent, now));
+        let joins = self
+            .agents
+            .iter()
+            .find_map(|agent| client::join(store, agent, now));
         if let Some(transaction) = joins {
             return Some((Op::Other, None, transaction));
         }
@@ -49,7 +61,10 @@ impl World {
             return client::undrain(store, now).map(|transaction| (Op::Other, None, transaction));
         }
         self.requests += 1;
-        let stale = process.leading.as_ref().filter(|_| self.plan.bug == Some(Bug::DoubleVip));
+        let stale = process
+            .leading
+            .as_ref()
+            .filter(|_| self.plan.bug == Some(Bug::DoubleVip));
         let store = stale.map_or(store, |leading| &leading.first);
         client::next_request(store, now, &mut self.rng, self.requests)
     }
@@ -57,7 +72,9 @@ impl World {
     /// Starts a linearizable read on manager `id`. `acked` is the highest log index of any write that had been
     /// acknowledged when the read was issued.
     pub fn begin_read(&mut self, id: u64, acked: u64) {
-        let Some(process) = &mut self.manager(id).process else { return };
+        let Some(process) = &mut self.manager(id).process else {
+            return;
+        };
         if let Ok(read) = process.driver.replica_mut().read() {
             process.reads.insert(read, acked);
             self.schedule_flush(id);
@@ -82,7 +99,11 @@ impl World {
         for manager in members.filter_map(|id| self.managers.get(&id)) {
             let applied = manager.replica().map(mesh_raft::replica::Replica::applied);
             if applied != Some(leader.applied()) {
-                return Some(format!("manager {} is at {applied:?}, not {:?}", manager.id, leader.applied()));
+                return Some(format!(
+                    "manager {} is at {applied:?}, not {:?}",
+                    manager.id,
+                    leader.applied()
+                ));
             }
         }
         let store = leader.store();
@@ -94,7 +115,11 @@ impl World {
     /// Describes an agent whose assignments differ from those that the leader computes for it. Returns `None` if there
     /// is no such agent.
     fn assignment_mismatch(&self) -> Option<String> {
-        let leading = self.managers[&self.leader()?].process.as_ref()?.leading.as_ref()?;
+        let leading = self.managers[&self.leader()?]
+            .process
+            .as_ref()?
+            .leading
+            .as_ref()?;
         self.agents.iter().find_map(|agent| {
             let (has, wanted) = (agent.assignments(), leading.leader.assignments(agent.node));
             (has.digest() != wanted.digest()).then(|| {
@@ -124,7 +149,9 @@ impl World {
                 .collect();
             let runs: BTreeSet<TaskId> = agent.running().collect();
             if in_store != runs {
-                let odd = in_store.symmetric_difference(&runs).filter_map(|id| store.task(*id));
+                let odd = in_store
+                    .symmetric_difference(&runs)
+                    .filter_map(|id| store.task(*id));
                 let odd: Vec<_> = odd.map(|task| self.describe(task)).collect();
                 return Some(format!(
                     "the running tasks of w{} differ from the store: {odd:#?}",
@@ -155,7 +182,12 @@ impl World {
                 .filter(|task| task.desired_state == TaskState::Running)
                 .count();
             let is_open = |task: &&Arc<Task>| !task.status.state.is_final();
-            let open = || tasks().filter(is_open).map(|task| self.describe(task)).collect::<Vec<_>>();
+            let open = || {
+                tasks()
+                    .filter(is_open)
+                    .map(|task| self.describe(task))
+                    .collect::<Vec<_>>()
+            };
             let name = &service.spec.name;
             (running != wanted).then(|| format!("{name} has {running} of {wanted} tasks: {:#?}", open()))
         })
@@ -166,6 +198,9 @@ impl World {
         let machine = self.agents.iter().find(|agent| Some(agent.node) == task.node);
         let local = machine.map(|agent| format!("on w{}: {}", agent.index, agent.describe(task.id)));
         let (id, slot, wanted, state) = (task.id, task.slot, task.desired_state, task.status.state);
-        format!("{id} slot {slot} wanted {wanted:?} is {state:?} {}", local.unwrap_or_default())
+        format!(
+            "{id} slot {slot} wanted {wanted:?} is {state:?} {}",
+            local.unwrap_or_default()
+        )
     }
 }

@@ -64,7 +64,10 @@ impl Report {
         ] {
             assert!(count >= floor * seeds, "only {count} {what} in {seeds} seeds");
         }
-        assert!(self.lost > 0 && self.snapshots > 0 && self.conflicts > 0, "{self}");
+        assert!(
+            self.lost > 0 && self.snapshots > 0 && self.conflicts > 0,
+            "{self}"
+        );
     }
 }
 
@@ -102,6 +105,10 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (after {} events, trace {:016x})", self.violation, self.events, self.trace)
+        write!(
+            f,
+            "{} (after {} events, trace {:016x})",
+            self.violation, self.events, self.trace
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! The seeded generator that is the simulation's only source of randomness.
 
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 
 /// The `SplitMix64` generator (Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone)]

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use mesh_core::assignment::AssignmentUpdate;
-use mesh_core::id::SessionId;
 use mesh_core::leader;
+use mesh_model::assignment::AssignmentUpdate;
+use mesh_model::id::SessionId;
 
 use crate::agent::{AGENT_STEP, AgentMessage, Link, ManagerMessage};
 use crate::manager::{Leading, Opening, Session};
@@ -18,7 +18,13 @@ impl World {
         if !agent.up {
             agent.up = true;
             let incarnation = agent.incarnation;
-            self.schedule(AGENT_STEP, Event::AgentStep { agent: index, incarnation });
+            self.schedule(
+                AGENT_STEP,
+                Event::AgentStep {
+                    agent: index,
+                    incarnation,
+                },
+            );
         }
     }
 
@@ -31,6 +37,9 @@ impl World {
             agent.hint = None;
             self.lose_session(link);
         }
+        if self.plan.is_half_alive {
+            self.agents[index].restart_failed_tasks(now);
+        }
         let reports = self.agents[index].step(now, &mut self.rng);
         for report in reports {
             self.send_to_manager(index, report);
@@ -38,13 +47,21 @@ impl World {
         if self.agents[index].link.is_none() {
             self.connect(index);
         }
-        self.schedule(AGENT_STEP, Event::AgentStep { agent: index, incarnation });
+        self.schedule(
+            AGENT_STEP,
+            Event::AgentStep {
+                agent: index,
+                incarnation,
+            },
+        );
     }
 
     fn connect(&mut self, index: usize) {
         let managers: Vec<u64> = self.managers.keys().copied().collect();
         let random = self.rng.pick(&managers).copied();
-        let Some(manager) = self.agents[index].hint.take().or(random) else { return };
+        let Some(manager) = self.agents[index].hint.take().or(random) else {
+            return;
+        };
         let session = SessionId::new(&mut self.rng);
         let agent = &mut self.agents[index];
         agent.connect(Link { manager, session }, self.now);
@@ -55,7 +72,9 @@ impl World {
     /// Sends a message on an agent's session. If the manager is unreachable, the session breaks and each end notices
     /// after a delay.
     pub fn send_to_manager(&mut self, index: usize, report: AgentMessage) {
-        let Some(link) = self.agents[index].link else { return };
+        let Some(link) = self.agents[index].link else {
+            return;
+        };
         let (here, there) = (Host::Agent(index), Host::Manager(link.manager));
         if self.agents[index].broken == Some(link.session) {
             return;
@@ -72,14 +91,28 @@ impl World {
         let agent = &mut self.agents[index];
         agent.last_arrival = agent.last_arrival.max(self.now + delay);
         let after = agent.last_arrival - self.now;
-        let (manager, incarnation, session) =
-            (link.manager, self.managers[&link.manager].incarnation, link.session);
-        self.schedule(after, Event::FromAgent { manager, incarnation, agent: index, session, report });
+        let (manager, incarnation, session) = (
+            link.manager,
+            self.managers[&link.manager].incarnation,
+            link.session,
+        );
+        self.schedule(
+            after,
+            Event::FromAgent {
+                manager,
+                incarnation,
+                agent: index,
+                session,
+                report,
+            },
+        );
     }
 
     /// Sends a message from manager `id` on a session. If the agent is unreachable, the session breaks.
     pub fn send_to_agent(&mut self, id: u64, session: SessionId, message: ManagerMessage) {
-        let Some(end) = self.session(id, session).filter(|end| !end.broken) else { return };
+        let Some(end) = self.session(id, session).filter(|end| !end.broken) else {
+            return;
+        };
         let index = end.agent;
         if !self.network.reaches(Host::Manager(id), Host::Agent(index)) {
             if let Some(end) = self.session(id, session) {
@@ -91,11 +124,21 @@ impl World {
         }
         let delay = self.network.delay(&mut self.rng);
         let arrival = self.now + delay;
-        let Some(end) = self.session(id, session) else { return };
+        let Some(end) = self.session(id, session) else {
+            return;
+        };
         end.last_arrival = end.last_arrival.max(arrival);
         let after = end.last_arrival - self.now;
         let incarnation = self.agents[index].incarnation;
-        self.schedule(after, Event::ToAgent { agent: index, incarnation, session, message });
+        self.schedule(
+            after,
+            Event::ToAgent {
+                agent: index,
+                incarnation,
+                session,
+                message,
+            },
+        );
     }
 
     fn leading(&mut self, id: u64) -> Option<&mut Leading> {
@@ -119,14 +162,25 @@ impl World {
         let incarnation = self.agents[index].incarnation;
         self.schedule(
             after,
-            Event::ToAgent { agent: index, incarnation, session, message: ManagerMessage::Closed(None) },
+            Event::ToAgent {
+                agent: index,
+                incarnation,
+                session,
+                message: ManagerMessage::Closed(None),
+            },
         );
     }
 
     /// Makes the manager notice, after a random delay, that the agent session `link` has ended.
     pub fn lose_session(&mut self, link: Link) {
         let after = self.rng.between(20 * MS, 1_500 * MS);
-        self.schedule(after, Event::SessionLost { manager: link.manager, session: link.session });
+        self.schedule(
+            after,
+            Event::SessionLost {
+                manager: link.manager,
+                session: link.session,
+            },
+        );
     }
 
     /// Ends the sessions of a crashed manager. Its agents notice after a delay.
@@ -139,9 +193,14 @@ impl World {
     }
 
     pub fn end_session(&mut self, id: u64, session: SessionId) {
-        let Some(node) = self.session(id, session).map(|session| session.node) else { return };
+        let Some(node) = self.session(id, session).map(|session| session.node) else {
+            return;
+        };
         self.forget_session(id, session);
-        self.lead(id, VecDeque::from([leader::Event::SessionClosed { node, session }]));
+        self.lead(
+            id,
+            VecDeque::from([leader::Event::SessionClosed { node, session }]),
+        );
     }
 
     pub fn deliver_to_manager(
@@ -160,16 +219,32 @@ impl World {
         }
         let event = match report {
             AgentMessage::Open(description, held) => {
-                let opening = Opening { agent: index, session, description, held };
+                let opening = Opening {
+                    agent: index,
+                    session,
+                    description,
+                    held,
+                };
                 return self.confirm_lead(id, opening);
             }
             _ if self.session(id, session).is_none() => return self.refuse(id, index, session),
-            AgentMessage::Heartbeat => leader::Event::Heartbeat { node, session },
+            AgentMessage::Heartbeat => {
+                if self.plan.is_half_alive {
+                    let cannot_store = self.managers[&id].has_alarm(self.now);
+                    self.send_to_agent(id, session, ManagerMessage::Heartbeat { cannot_store });
+                }
+                leader::Event::Heartbeat { node, session }
+            }
             AgentMessage::Statuses(number, statuses) => {
                 if self.plan.bug == Some(Bug::EarlyStatusAck) {
                     self.send_to_agent(id, session, ManagerMessage::Acknowledged(number));
                 }
-                leader::Event::Statuses { node, session, number, statuses }
+                leader::Event::Statuses {
+                    node,
+                    session,
+                    number,
+                    statuses,
+                }
             }
             AgentMessage::AssignmentDigest(held) => leader::Event::DigestReported { node, session, held },
             AgentMessage::Restarting => leader::Event::RestartAnnounced { node, session },
@@ -181,7 +256,15 @@ impl World {
     /// `opening` opens when the read completes. Without this check, a deposed leader could make the agent stop tasks
     /// that the new leader assigned.
     fn confirm_lead(&mut self, id: u64, opening: Opening) {
-        let Some(process) = &mut self.manager(id).process else { return };
+        let manager = &self.managers[&id];
+        if manager.disk.fault.is_some() && manager.is_only_voter() {
+            // The only voter reads without its disk, so it accepts sessions although it cannot commit.
+            let opened = self.open_session(id, opening);
+            return self.lead(id, VecDeque::from_iter(opened));
+        }
+        let Some(process) = &mut self.manager(id).process else {
+            return;
+        };
         if let Ok(read) = process.driver.replica_mut().read() {
             process.opening.insert(read, opening);
             self.schedule_flush(id);
@@ -189,9 +272,19 @@ impl World {
     }
 
     pub fn open_session(&mut self, id: u64, opening: Opening) -> Option<leader::Event> {
-        let Opening { agent, session, description, held } = opening;
+        let Opening {
+            agent,
+            session,
+            description,
+            held,
+        } = opening;
         let (node, addr) = (self.agents[agent].node, self.agents[agent].address());
-        let end = Session { agent, node, last_arrival: self.now, broken: false };
+        let end = Session {
+            agent,
+            node,
+            last_arrival: self.now,
+            broken: false,
+        };
         self.leading(id)?.sessions.insert(session, end);
         Some(leader::Event::SessionOpened {
             node,
@@ -207,20 +300,30 @@ impl World {
     /// Makes manager `id` close the session of the agent at `index`. The close message names the current leader, if
     /// that is known to be another manager.
     fn refuse(&mut self, id: u64, index: usize, session: SessionId) {
-        let leader = self.managers[&id].replica().and_then(|replica| replica.status().leader);
+        let leader = self.managers[&id]
+            .replica()
+            .and_then(|replica| replica.status().leader);
         let hint = leader.filter(|leader| *leader != id);
         let (delay, incarnation) = (self.network.delay(&mut self.rng), self.agents[index].incarnation);
         self.schedule(
             delay,
-            Event::ToAgent { agent: index, incarnation, session, message: ManagerMessage::Closed(hint) },
+            Event::ToAgent {
+                agent: index,
+                incarnation,
+                session,
+                message: ManagerMessage::Closed(hint),
+            },
         );
     }
 
     pub fn deliver_to_agent(&mut self, index: usize, session: SessionId, message: ManagerMessage) {
         let agent = &mut self.agents[index];
-        let Some(link) = agent.link.filter(|link| link.session == session) else { return };
+        let Some(link) = agent.link.filter(|link| link.session == session) else {
+            return;
+        };
         match message {
-            ManagerMessage::Acknowledged(number) => agent.acknowledge(number),
+            ManagerMessage::Acknowledged(number) => agent.acknowledge(number, self.now),
+            ManagerMessage::Heartbeat { cannot_store } => drop(agent.delivery.set_cannot_store(cannot_store)),
             ManagerMessage::Update(update) => {
                 let resumes = agent.is_opening() && matches!(*update, AssignmentUpdate::Increment { .. });
                 self.report.resumed += u64::from(resumes);

@@ -6,12 +6,12 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
-use mesh_core::id::{ClusterId, NodeId, SessionId};
-use mesh_core::object::{NodeDescription, TaskState};
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{ClusterSpec, NodeSpec, Role};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
+use mesh_model::id::{ClusterId, NodeId, SessionId};
+use mesh_model::object::{NodeDescription, TaskState};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{ClusterSpec, NodeSpec, Role};
+use mesh_model::time::Timestamp;
 use mesh_raft::raft_node::Input;
 use mesh_raft::replica::bootstrap_state;
 use raft::eraftpb::Message;
@@ -76,6 +76,8 @@ pub enum Event {
     AgentBoot(usize),
     ManagerBoot(u64),
     FreeDisk(u64),
+    /// Ends the half-alive faults of a manager.
+    Repair(u64),
     Heal,
     Client,
     /// A linearizable read on `manager`. `acked` is the Raft log index of the latest write that was acknowledged before
@@ -146,9 +148,9 @@ impl World {
         let mut rng = Rng::new(plan.seed);
         let store = first_store(&mut rng);
         let voters: Vec<u64> = (1..=plan.managers).collect();
-        let forgetful = plan.bug == Some(Bug::LostStatus);
-        let agents =
-            (0..plan.agents).map(|index| Agent::new(index, NodeId::new(&mut rng), forgetful)).collect();
+        let agents = (0..plan.agents)
+            .map(|index| Agent::new(index, NodeId::new(&mut rng), &plan))
+            .collect();
         let mut world = Self {
             now: 0,
             rng,
@@ -183,21 +185,35 @@ impl World {
                 self.report.trace = self.hasher.finish();
                 Ok(self.report)
             }
-            Err(violation) => {
-                Err(Failure { violation, trace: self.hasher.finish(), events: self.report.events })
-            }
+            Err(violation) => Err(Failure {
+                violation,
+                trace: self.hasher.finish(),
+                events: self.report.events,
+            }),
         }
     }
 
-    fn run_events(&mut self) -> Result<(), Violation> {
+    /// Boots the hosts and starts the simulated users.
+    pub fn start(&mut self) -> Result<(), Violation> {
         for id in self.managers.keys().copied().collect::<Vec<_>>() {
             self.boot_manager(id)?;
         }
         for agent in 0..self.agents.len() {
-            self.schedule(AGENT_STEP, Event::AgentStep { agent, incarnation: 0 });
+            self.schedule(
+                AGENT_STEP,
+                Event::AgentStep {
+                    agent,
+                    incarnation: 0,
+                },
+            );
         }
         self.schedule(SECOND, Event::Client);
         self.schedule(SECOND, Event::WatchQuorum);
+        Ok(())
+    }
+
+    fn run_events(&mut self) -> Result<(), Violation> {
+        self.start()?;
         self.schedule(2 * SECOND, Event::Fault);
         self.schedule(2 * SECOND, Event::ChangeMembers);
         // Skip clock steps if an unrelated bug is injected, because they would slow down the search for that bug.
@@ -205,9 +221,15 @@ impl World {
             self.schedule(4 * SECOND, Event::StepClock);
         }
         self.schedule(self.plan.fault_time, Event::EndFaults);
-        let end = self.plan.fault_time + self.plan.recovery_time;
+        self.run_until(self.plan.fault_time + self.plan.recovery_time)
+    }
+
+    /// Handles the events up to the virtual time `end`, or until the cluster has converged.
+    pub fn run_until(&mut self, end: u64) -> Result<(), Violation> {
         while let Some(Reverse(next)) = self.queue.pop() {
             if next.at > end || self.converged {
+                self.now = if self.converged { self.now } else { end };
+                self.queue.push(Reverse(next));
                 break;
             }
             self.now = next.at;
@@ -225,7 +247,11 @@ impl World {
 
     pub fn schedule(&mut self, after: u64, event: Event) {
         self.numbers += 1;
-        self.queue.push(Reverse(Scheduled { at: self.now + after, number: self.numbers, event }));
+        self.queue.push(Reverse(Scheduled {
+            at: self.now + after,
+            number: self.numbers,
+            event,
+        }));
     }
 
     pub fn trace(&mut self, what: &impl fmt::Debug) {
@@ -262,35 +288,56 @@ impl World {
         match event {
             Event::Tick { manager, incarnation } => self.tick(manager, incarnation),
             Event::Deliver { to, message } => self.deliver(to, message),
-            Event::SnapshotFate { manager, incarnation, to, arrived }
-                if self.is_running(manager, incarnation) =>
-            {
+            Event::SnapshotFate {
+                manager,
+                incarnation,
+                to,
+                arrived,
+            } if self.is_running(manager, incarnation) => {
                 self.input(manager, Input::SnapshotSent { to, arrived });
             }
             Event::Flush { manager, incarnation } if self.is_running(manager, incarnation) => {
                 return self.flush(manager);
             }
-            Event::LeaderWake { manager, incarnation, term } if self.is_running(manager, incarnation) => {
+            Event::LeaderWake {
+                manager,
+                incarnation,
+                term,
+            } if self.is_running(manager, incarnation) => {
                 self.wake_leader(manager, term);
             }
-            Event::FromAgent { manager, incarnation, agent, session, report } => {
+            Event::FromAgent {
+                manager,
+                incarnation,
+                agent,
+                session,
+                report,
+            } => {
                 self.deliver_to_manager(manager, incarnation, agent, session, report);
             }
             Event::SessionLost { manager, session } => self.end_session(manager, session),
             Event::AgentStep { agent, incarnation } if self.agents[agent].incarnation == incarnation => {
                 self.step_agent(agent);
             }
-            Event::ToAgent { agent, incarnation, session, message }
-                if self.agents[agent].incarnation == incarnation =>
-            {
+            Event::ToAgent {
+                agent,
+                incarnation,
+                session,
+                message,
+            } if self.agents[agent].incarnation == incarnation => {
                 self.deliver_to_agent(agent, session, message);
             }
             Event::AgentBoot(agent) => self.boot_agent(agent),
             Event::ManagerBoot(id) => return self.boot_manager(id),
             Event::FreeDisk(id) => self.manager(id).disk.limit_appends(None),
+            Event::Repair(id) => self.repair(id),
             Event::Heal => self.network.heal(),
             Event::Client => self.act_as_client(),
-            Event::Read { manager, incarnation, acked } if self.is_running(manager, incarnation) => {
+            Event::Read {
+                manager,
+                incarnation,
+                acked,
+            } if self.is_running(manager, incarnation) => {
                 self.begin_read(manager, acked);
             }
             Event::Fault if !self.faults_ended => self.inject_next_fault(),
@@ -319,14 +366,18 @@ impl World {
         let leader = self.leader().and_then(|id| self.managers[&id].replica());
         let store = leader.map(|replica| replica.store().clone());
         let Some(store) = store else {
-            return Err(Violation::NotConverged { what: "there is no leader".to_owned() });
+            return Err(Violation::NotConverged {
+                what: "there is no leader".to_owned(),
+            });
         };
         self.expected.check(&store)?;
         if let Some(what) = self.unconverged_reason() {
             return Err(Violation::NotConverged { what });
         }
-        self.report.running =
-            store.tasks().filter(|task| task.status.state == TaskState::Running).count() as u64;
+        self.report.running = store
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Running)
+            .count() as u64;
         self.trace(&(self.now, store.digest()));
         Ok(())
     }
@@ -338,8 +389,14 @@ pub fn first_store(rng: &mut Rng) -> Store {
     let addr = std::net::Ipv4Addr::new(192, 0, 2, 1).into();
     let node = JoinNode {
         id: NodeId::new(rng),
-        spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
-        description: NodeDescription { hostname: "m1".to_owned(), ..NodeDescription::default() },
+        spec: NodeSpec {
+            role: Role::Manager,
+            ..NodeSpec::default()
+        },
+        description: NodeDescription {
+            hostname: "m1".to_owned(),
+            ..NodeDescription::default()
+        },
         addr,
         data_path_addr: addr,
         source: None,
@@ -349,7 +406,11 @@ pub fn first_store(rng: &mut Rng) -> Store {
     let request = InitCluster {
         id: ClusterId::new(rng),
         // Use a short snapshot interval and keep few log entries, so that Raft snapshots occur during a simulation run.
-        spec: ClusterSpec { snapshot_interval: 60, entries_kept: 15, ..ClusterSpec::default() },
+        spec: ClusterSpec {
+            snapshot_interval: 60,
+            entries_kept: 15,
+            ..ClusterSpec::default()
+        },
         trust: String::new(),
         signer: [1; 32],
         signing_key: SecretString::default(),
@@ -359,6 +420,8 @@ pub fn first_store(rng: &mut Rng) -> Store {
         node,
     };
     let first = init_cluster(&store, request, Timestamp(1), rng).expect("the cluster should initialize");
-    store.apply(1, &first).expect("the transaction should apply to an empty store");
+    store
+        .apply(1, &first)
+        .expect("the transaction should apply to an empty store");
     store
 }

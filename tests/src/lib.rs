@@ -9,13 +9,19 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 ///
 /// Tests use it to choose how often they repeat a scenario.
 pub fn count(short: usize, long: usize) -> usize {
-    if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) { long } else { short }
+    if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) {
+        long
+    } else {
+        short
+    }
 }
 
 /// Returns the path of the program `name` in `PATH`, to which the Makefile adds the servers that `.ci/setup` unpacks.
 pub fn find_program(name: &str) -> Option<String> {
     let path = std::env::var_os("PATH")?;
-    let file = std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())?;
+    let file = std::env::split_paths(&path)
+        .map(|folder| folder.join(name))
+        .find(|file| file.is_file())?;
     Some(file.display().to_string())
 }
 

@@ -26,13 +26,26 @@ pub fn cycles(read: &Crate) -> Vec<Cycle> {
 
     let components: BTreeSet<BTreeSet<&str>> = reached
         .iter()
-        .map(|(file, others)| others.iter().copied().filter(|other| leads(other, file)).collect())
+        .map(|(file, others)| {
+            others
+                .iter()
+                .copied()
+                .filter(|other| leads(other, file))
+                .collect()
+        })
         .collect();
     let cycle = |files: &BTreeSet<&str>| {
         let is_inside = |used: &&Use| files.contains(&*used.from) && files.contains(&*used.to);
-        Cycle { files: files.len(), imports: uses.iter().filter(is_inside).cloned().collect() }
+        Cycle {
+            files: files.len(),
+            imports: uses.iter().filter(is_inside).cloned().collect(),
+        }
     };
-    components.iter().filter(|files| !files.is_empty()).map(cycle).collect()
+    components
+        .iter()
+        .filter(|files| !files.is_empty())
+        .map(cycle)
+        .collect()
 }
 
 /// Returns the files that `file` imports, directly or transitively.
@@ -53,10 +66,15 @@ impl fmt::Display for Cycle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut edges: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
         for import in &self.imports {
-            edges.entry((&import.from, &import.to)).or_default().push(&import.name);
+            edges
+                .entry((&import.from, &import.to))
+                .or_default()
+                .push(&import.name);
         }
         writeln!(f, "cycle of {} files", self.files)?;
-        edges.iter().try_for_each(|((from, to), names)| writeln!(f, "  {from} -> {to}: {}", names.join(", ")))
+        edges
+            .iter()
+            .try_for_each(|((from, to), names)| writeln!(f, "  {from} -> {to}: {}", names.join(", ")))
     }
 }
 
@@ -75,11 +93,17 @@ mod tests {
     fn report_of_import_cycle_contains_each_import() {
         let found = found(&[
             ("src/lib.rs", "mod a; mod b; mod c; mod d; mod outside;"),
-            ("src/a.rs", "use crate::b::{self, B as Other}; pub struct A(Other);"),
+            (
+                "src/a.rs",
+                "use crate::b::{self, B as Other}; pub struct A(Other);",
+            ),
             ("src/b.rs", "mod inner; pub use self::inner::*;"),
             ("src/b/inner.rs", "pub struct B; fn f() { crate::c::new() }"),
             ("src/c.rs", "pub fn new() { println!(\"{}\", [super::d::LIMIT]) }"),
-            ("src/d.rs", "use super::a; pub const LIMIT: u8 = 1; fn f(_: Vec<a::A>) {}"),
+            (
+                "src/d.rs",
+                "use super::a; pub const LIMIT: u8 = 1; fn f(_: Vec<a::A>) {}",
+            ),
             ("src/outside.rs", "use crate::a::A; fn f(_: A) {}"),
         ]);
         let reported: Vec<String> = found.iter().map(ToString::to_string).collect();
@@ -92,12 +116,22 @@ mod tests {
     fn child_may_import_its_parent() {
         let found = found(&[
             ("src/lib.rs", "mod a; mod b;"),
-            ("src/a.rs", "mod x; mod y; use crate::b::B; pub struct A(x::X, B);"),
-            ("src/a/x.rs", "use super::{A, y::Y}; pub struct X(Y); fn f(_: A) {}"),
+            (
+                "src/a.rs",
+                "mod x; mod y; use crate::b::B; pub struct A(x::X, B);",
+            ),
+            (
+                "src/a/x.rs",
+                "use super::{A, y::Y}; pub struct X(Y); fn f(_: A) {}",
+            ),
             ("src/a/y.rs", "use super::A; pub struct Y; fn f(_: A) {}"),
             ("src/b.rs", "pub struct B; fn f(_: crate::a::A) {}"),
         ]);
-        assert_eq!(found.iter().map(|cycle| cycle.files).collect::<Vec<_>>(), [2], "only a.rs and b.rs");
+        assert_eq!(
+            found.iter().map(|cycle| cycle.files).collect::<Vec<_>>(),
+            [2],
+            "only a.rs and b.rs"
+        );
     }
 
     #[test]
@@ -121,7 +155,10 @@ mod tests {
     #[test]
     fn no_import_cycle_is_reported_for_crate_that_has_none() {
         let found = found(&[
-            ("src/lib.rs", "pub mod a; pub mod b; pub mod show; #[cfg(test)] mod tests;"),
+            (
+                "src/lib.rs",
+                "pub mod a; pub mod b; pub mod show; #[cfg(test)] mod tests;",
+            ),
             (
                 "src/a.rs",
                 "use other::b::B; pub struct A; fn f() { let b = 1; g(b) } #[cfg(test)] mod t { use crate::b::B; }",

@@ -10,12 +10,30 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use mesh_core::label::SCOPES;
-use mesh_core::version::VersionRange;
+use mesh_model::label::SCOPES;
+use mesh_model::version::VersionRange;
 use syn::spanned::Spanned;
 use syn::{Attribute, Fields, Item};
 
 use crate::sources::Sources;
+
+/// The files and directories that have moved since a release, each with its path in that release. The lists of fields and
+/// the constants below use the released paths.
+const MOVED: &[(&str, &str)] = &[
+    ("control/model/", "control/core/"),
+    (
+        "control/api/problems/src/ports.rs",
+        "control/api/server/src/observe/gateway_ports.rs",
+    ),
+    (
+        "control/node/service/src/containers/logs.rs",
+        "control/api/server/src/docker/containers/retained_logs.rs",
+    ),
+    (
+        "control/node/service/src/network/",
+        "control/api/server/src/observe/",
+    ),
+];
 
 /// The packages that define the types that Raft replicates. New fields in these types need a version tag, so that an
 /// older meshd never receives them.
@@ -59,7 +77,12 @@ struct Member {
 type Members = BTreeMap<String, Member>;
 
 fn source(node: &impl Spanned) -> String {
-    node.span().source_text().unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
+    node.span()
+        .source_text()
+        .unwrap()
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// A serialization format. A type uses the format if it derives `Decode` (CBOR) or `Deserialize` (JSON).
@@ -75,7 +98,9 @@ impl Format {
             Self::Cbor => "Decode",
             Self::Json => "Deserialize",
         };
-        attributes.iter().any(|it| it.path().is_ident("derive") && source(it).contains(name))
+        attributes
+            .iter()
+            .any(|it| it.path().is_ident("derive") && source(it).contains(name))
     }
 
     /// Returns the arguments of the format's attributes as one comma-separated list, such as `n(3), tag(60002)`.
@@ -85,12 +110,19 @@ impl Format {
             (Self::Cbor, text) => Some(text.strip_prefix("cbor(")?.strip_suffix(')')?.to_owned()),
             (Self::Json, text) => Some(text.strip_prefix("serde(")?.strip_suffix(')')?.to_owned()),
         };
-        attributes.iter().filter_map(arguments).collect::<Vec<_>>().join(", ")
+        attributes
+            .iter()
+            .filter_map(arguments)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     fn add_fields(self, members: &mut Members, owner: &str, fields: &Fields) {
         for field in fields {
-            let name = field.ident.as_ref().map_or_else(|| "_".to_owned(), ToString::to_string);
+            let name = field
+                .ident
+                .as_ref()
+                .map_or_else(|| "_".to_owned(), ToString::to_string);
             let (kind, options) = (source(&field.ty), self.options(&field.attrs));
             let has_default = match self {
                 Self::Cbor => options.contains("skip_if"),
@@ -119,7 +151,13 @@ impl Format {
                 Item::Enum(item) if self.is_derived(&item.attrs) => {
                     let owner = owner(&item.ident, &item.attrs);
                     for variant in &item.variants {
-                        add(members, &owner, &self.options(&variant.attrs), &variant.ident.to_string(), true);
+                        add(
+                            members,
+                            &owner,
+                            &self.options(&variant.attrs),
+                            &variant.ident.to_string(),
+                            true,
+                        );
                         self.add_fields(members, &format!("{owner}::{}", variant.ident), &variant.fields);
                     }
                 }
@@ -130,7 +168,9 @@ impl Format {
 }
 
 fn add(members: &mut Members, owner: &str, options: &str, declaration: &str, is_optional: bool) {
-    let tag = options.split_once("tag(").and_then(|(_, rest)| rest.split_once(')')?.0.parse::<u32>().ok());
+    let tag = options
+        .split_once("tag(")
+        .and_then(|(_, rest)| rest.split_once(')')?.0.parse::<u32>().ok());
     let member = Member {
         owner: owner.to_owned(),
         is_optional,
@@ -145,8 +185,10 @@ fn add_protocol(members: &mut Members, text: &str) {
     for line in text.lines() {
         if let Some(name) = line.strip_prefix("message ").or(line.strip_prefix("service ")) {
             owner = format!("protobuf {}", name.trim_end_matches([' ', '{', '}']));
-        } else if let Some(declaration) =
-            line.split("//").next().and_then(|line| line.trim().strip_suffix(';'))
+        } else if let Some(declaration) = line
+            .split("//")
+            .next()
+            .and_then(|line| line.trim().strip_suffix(';'))
             && line.starts_with(' ')
         {
             add(members, &owner, "", declaration, true);
@@ -157,12 +199,24 @@ fn add_protocol(members: &mut Members, text: &str) {
 /// Adds the fields of the eBPF map keys and values in the Rust source `text`, each with its position in the struct.
 fn add_map_layouts(members: &mut Members, text: &str) {
     let (mut owner, mut position) = (String::new(), 0);
-    let blocks = text.split("\nshared! {").skip(1).filter_map(|block| block.split("\n}").next());
-    for line in blocks.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("pub ")) {
+    let blocks = text
+        .split("\nshared! {")
+        .skip(1)
+        .filter_map(|block| block.split("\n}").next());
+    for line in blocks
+        .flat_map(str::lines)
+        .filter_map(|line| line.trim().strip_prefix("pub "))
+    {
         if let Some((name, _)) = line.strip_prefix("struct ").and_then(|line| line.split_once(':')) {
             (owner, position) = (format!("bpf {name}"), 0);
         } else {
-            add(members, &owner, &position.to_string(), line.trim_end_matches(','), true);
+            add(
+                members,
+                &owner,
+                &position.to_string(),
+                line.trim_end_matches(','),
+                true,
+            );
             position += 1;
         }
     }
@@ -177,9 +231,18 @@ fn add_counts(members: &mut Members, text: &str) {
             other => other.filter(|(number, field)| number.parse::<u8>().is_ok() && field.contains(": ")),
         };
         if let Some((number, field)) = field.filter(|(_, field)| !field.starts_with('$')) {
-            add(members, "macro Counts", &format!("n({number})"), field.trim_end_matches(','), true);
+            add(
+                members,
+                "macro Counts",
+                &format!("n({number})"),
+                field.trim_end_matches(','),
+                true,
+            );
         }
-        number = line.strip_prefix("#[n(").and_then(|it| it.strip_suffix(")]")).or(number);
+        number = line
+            .strip_prefix("#[n(")
+            .and_then(|it| it.strip_suffix(")]"))
+            .or(number);
     }
 }
 
@@ -194,11 +257,22 @@ fn add_label(members: &mut Members, scope: &str, key: &str, since: u32) {
     );
 }
 
+/// Returns the path under which the lists of fields know the file at `path`.
+fn released_path(path: &str) -> String {
+    MOVED
+        .iter()
+        .find_map(|(current, released)| Some(format!("{released}{}", path.strip_prefix(current)?)))
+        .unwrap_or_else(|| path.to_owned())
+}
+
 /// Returns the fields, enum variants and RPC methods of all CBOR, JSON, protobuf and eBPF map types in `sources`.
 fn members(sources: &Sources) -> Members {
     let mut members = Members::new();
     for (path, text) in sources.rust_files() {
-        let Some((package, _)) = path.split_once("/src/") else { continue };
+        let path = released_path(path);
+        let Some((package, _)) = path.split_once("/src/") else {
+            continue;
+        };
         if text.contains("minicbor") {
             Format::Cbor.add_types(&mut members, package, text);
         }
@@ -224,12 +298,16 @@ fn incompatibilities(released: &str, current: &Members, new_versions: &RangeIncl
     let released: BTreeSet<&str> = released.lines().collect();
     // Collect the types and enum variants that existed in the release. Also add `OWNER::NAME` for each line, because a
     // variant without fields never appears as an owner.
-    let owners =
-        released.iter().filter_map(|line| Some((line.split_once(" [")?.0, line.rsplit_once("] ")?.1)));
-    let owners: BTreeSet<String> =
-        owners.flat_map(|(owner, name)| [owner.to_owned(), format!("{owner}::{name}")]).collect();
+    let owners = released
+        .iter()
+        .filter_map(|line| Some((line.split_once(" [")?.0, line.rsplit_once("] ")?.1)));
+    let owners: BTreeSet<String> = owners
+        .flat_map(|(owner, name)| [owner.to_owned(), format!("{owner}::{name}")])
+        .collect();
     let missing = released.iter().filter(|line| !current.contains_key(**line));
-    let mut errors: Vec<_> = missing.map(|line| format!("changed or removed: {line}")).collect();
+    let mut errors: Vec<_> = missing
+        .map(|line| format!("changed or removed: {line}"))
+        .collect();
     for (line, member) in current {
         if released.contains(line.as_str()) || !owners.contains(&member.owner) {
             continue;
@@ -237,7 +315,9 @@ fn incompatibilities(released: &str, current: &Members, new_versions: &RangeIncl
         if !member.is_optional {
             errors.push(format!("needs a default: {line}"));
         }
-        let has_new_version = member.version.is_some_and(|version| new_versions.contains(&version));
+        let has_new_version = member
+            .version
+            .is_some_and(|version| new_versions.contains(&version));
         if !has_new_version && REPLICATED.iter().any(|package| member.owner.starts_with(package)) {
             errors.push(format!("needs a new version tag: {line}"));
         }
@@ -256,18 +336,31 @@ fn encoded_types_are_compatible_with_release_fixtures() {
     // A format that is no longer found would be missing from the next release's list, and so never be checked.
     let json = JSON_SOURCES.map(|path| format!("json {path}"));
     for owner in
-        json.iter().map(String::as_str).chain(["control/core ", "protobuf ", "bpf ", "macro Counts "])
+        json.iter()
+            .map(String::as_str)
+            .chain(["control/core ", "protobuf ", "bpf ", "macro Counts "])
     {
-        assert!(current.keys().any(|line| line.starts_with(owner)), "found no fields of {owner}");
+        assert!(
+            current.keys().any(|line| line.starts_with(owner)),
+            "found no fields of {owner}"
+        );
     }
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
     if std::env::var_os("MESH_UPDATE_FIXTURES").is_some() {
         let lines = current.keys().cloned().collect::<Vec<_>>().join("\n") + "\n";
         let release = releases.join(env!("CARGO_PKG_VERSION"));
         fs::write(release.join("fields.txt"), lines).unwrap();
-        fs::write(release.join("cluster-version"), format!("{}\n", VersionRange::SUPPORTED.max)).unwrap();
+        fs::write(
+            release.join("cluster-version"),
+            format!("{}\n", VersionRange::SUPPORTED.max),
+        )
+        .unwrap();
     }
-    for release in fs::read_dir(releases).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
+    for release in fs::read_dir(releases)
+        .unwrap()
+        .map(|it| it.unwrap().path())
+        .filter(|it| it.is_dir())
+    {
         let path = release.join("fields.txt");
         let version = fs::read_to_string(path.with_file_name("cluster-version")).unwrap();
         let new_versions = version.trim().parse::<u32>().unwrap() + 1..=VersionRange::SUPPORTED.max.into();
@@ -290,7 +383,11 @@ fn assert_errors(path: &str, template: &str, old: &str, changes: &[(&str, &str)]
     let released = of(old).into_keys().collect::<Vec<_>>().join("\n");
     for (fields, expected) in changes {
         let errors = incompatibilities(&released, &of(&fields.replace("OLD", old)), &(2..=2));
-        assert_eq!(errors.first().map_or("", |it| it.split_once(':').unwrap().0), *expected, "{fields}");
+        assert_eq!(
+            errors.first().map_or("", |it| it.split_once(':').unwrap().0),
+            *expected,
+            "{fields}"
+        );
     }
 }
 
@@ -321,13 +418,40 @@ fn incompatible_changes_are_detected() {
         ("OLD, #[cbor(n(2), tag(60003))] step: Option<u8>", untagged),
     ];
     let template = "#[derive(minicbor::Decode)] struct Spec { FIELDS }";
-    assert_errors("control/core/src/spec.rs", template, "#[n(0)] min: u8, #[n(1)] max: u8", &cbor);
-    let json = [("OLD, #[serde(default)] max: u8", ""), ("OLD, max: u8", required), ("low: u8", changed)];
-    assert_errors(JSON_SOURCES[0], "#[derive(Deserialize)] struct State { FIELDS }", "min: u8", &json);
-    let counts = [("OLD\n5 reset: Reset,", ""), ("#[n(1)]\npub open: u64,\n4 sent: Sent,", changed)];
-    assert_errors(COUNTS, "counts! {\nFIELDS\n}", "#[n(0)]\npub open: u64,\n4 sent: Sent,", &counts);
+    assert_errors(
+        "control/model/src/spec.rs",
+        template,
+        "#[n(0)] min: u8, #[n(1)] max: u8",
+        &cbor,
+    );
+    let json = [
+        ("OLD, #[serde(default)] max: u8", ""),
+        ("OLD, max: u8", required),
+        ("low: u8", changed),
+    ];
+    assert_errors(
+        JSON_SOURCES[0],
+        "#[derive(Deserialize)] struct State { FIELDS }",
+        "min: u8",
+        &json,
+    );
+    let counts = [
+        ("OLD\n5 reset: Reset,", ""),
+        ("#[n(1)]\npub open: u64,\n4 sent: Sent,", changed),
+    ];
+    assert_errors(
+        COUNTS,
+        "counts! {\nFIELDS\n}",
+        "#[n(0)]\npub open: u64,\n4 sent: Sent,",
+        &counts,
+    );
     let protobuf = [("OLD\n  bool max = 2;", ""), ("  bool min = 2;", changed)];
-    assert_errors(PROTOCOL, "message Hello {\nFIELDS\n}", "  bool min = 1; // Comment.", &protobuf);
+    assert_errors(
+        PROTOCOL,
+        "message Hello {\nFIELDS\n}",
+        "  bool min = 1; // Comment.",
+        &protobuf,
+    );
     let map = [("OLD\npub max: u8,", ""), ("pub max: u8,\nOLD", changed)];
     assert_errors(
         "ebpf/abi/src/net.rs",

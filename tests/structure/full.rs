@@ -16,12 +16,20 @@ impl Repository {
     fn new() -> Self {
         let repository = Self(TempDir::new().unwrap());
         assert!(
-            Command::new("git").args(["init", "-q"]).arg(repository.0.path()).status().unwrap().success()
+            Command::new("git")
+                .args(["init", "-q"])
+                .arg(repository.0.path())
+                .status()
+                .unwrap()
+                .success()
         );
         repository.write(".gitignore", "target");
         repository.write("tests/full/run", include_str!("../full/run"));
         repository.write("tests/full/parts.sh", PARTS);
-        repository.write("tests/upgrade/previous-release", include_str!("../upgrade/previous-release"));
+        repository.write(
+            "tests/upgrade/previous-release",
+            include_str!("../upgrade/previous-release"),
+        );
         repository
     }
 
@@ -33,7 +41,10 @@ impl Repository {
 
     fn bash(&self, arguments: &[&str]) -> Output {
         let mut bash = Command::new("bash");
-        bash.args(arguments).current_dir(&self.0).env_remove("CARGO_TARGET_DIR").env_remove("MESH_BIN");
+        bash.args(arguments)
+            .current_dir(&self.0)
+            .env_remove("CARGO_TARGET_DIR")
+            .env_remove("MESH_BIN");
         bash.output().unwrap()
     }
 
@@ -41,7 +52,10 @@ impl Repository {
     fn run(&self, parts: &[&str]) -> String {
         let output = self.bash(&[&["tests/full/run"], parts].concat());
         let text = String::from_utf8(output.stdout).unwrap();
-        let ran: String = text.lines().filter_map(|line| line.strip_prefix("ran ")).collect();
+        let ran: String = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("ran "))
+            .collect();
         let rows = text.lines().filter(|line| line.starts_with(['a', 'b', 'c']));
         let results: Vec<&str> = rows.filter_map(|row| row.split_whitespace().nth(1)).collect();
         format!("{ran}: {}: {}", results.join(" "), output.status.code().unwrap())
@@ -86,9 +100,17 @@ fn skipped_and_unknown_parts_are_not_reported_as_passed() {
 fn upgrade_starts_from_older_release_only() {
     let repository = Repository::new();
     repository.write("Cargo.toml", "version = \"1.11.0\"\n");
-    for (recorded, expected) in [("1.11.0", ""), ("1.12.0", ""), ("1.9.0", "1.9.0"), ("1.10.0", "1.10.0")] {
+    for (recorded, expected) in [
+        ("1.11.0", ""),
+        ("1.12.0", ""),
+        ("1.9.0", "1.9.0"),
+        ("1.10.0", "1.10.0"),
+    ] {
         repository.write(format!("tests/formats/{recorded}/commit"), recorded);
         let output = repository.bash(&["tests/upgrade/previous-release"]);
-        assert!(output.status.success() && output.stdout == expected.as_bytes(), "{recorded}: {output:?}");
+        assert!(
+            output.status.success() && output.stdout == expected.as_bytes(),
+            "{recorded}: {output:?}"
+        );
     }
 }

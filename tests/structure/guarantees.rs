@@ -18,7 +18,9 @@ pub fn errors(sources: &Sources) -> Vec<String> {
             errors.push(format!("{id}: duplicate ID"));
         }
         if tests.is_empty() {
-            errors.push(format!("{id}: the row has no test; add one as [name](../../path/to/file.rs)"));
+            errors.push(format!(
+                "{id}: the row has no test; add one as [name](../../path/to/file.rs)"
+            ));
         }
         for (name, target) in tests {
             let file = resolve(PAGE, target).unwrap_or_else(|| target.to_owned());
@@ -47,11 +49,21 @@ impl<'a> Row<'a> {
     /// of tables.
     fn parse(line: &'a str) -> Option<Self> {
         let (id, cells) = line.strip_prefix("| ")?.split_once(" |")?;
-        let links = cells.rsplit('|').nth(1).unwrap_or_default().split(',').map(str::trim);
+        let links = cells
+            .rsplit('|')
+            .nth(1)
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim);
         // Parse the row's Markdown links to tests. Give a malformed link an empty target, so that it is later reported
         // as a missing test.
-        let tests = links.filter(|link| !link.is_empty()).map(|link| parse_link(link).unwrap_or((link, "")));
-        (id != "ID").then(|| Self { id, tests: tests.collect() })
+        let tests = links
+            .filter(|link| !link.is_empty())
+            .map(|link| parse_link(link).unwrap_or((link, "")));
+        (id != "ID").then(|| Self {
+            id,
+            tests: tests.collect(),
+        })
     }
 }
 
@@ -71,11 +83,16 @@ pub struct Test<'a> {
 pub fn tests_in(text: &str) -> impl Iterator<Item = Test<'_>> {
     text.match_indices("fn ").filter_map(|(at, keyword)| {
         let above = text[..at].rsplit_once('\n')?.0;
-        let attributes: String =
-            above.lines().rev().take_while(|line| line.trim_start().starts_with("#[")).collect();
+        let attributes: String = above
+            .lines()
+            .rev()
+            .take_while(|line| line.trim_start().starts_with("#["))
+            .collect();
         let name = text[at + keyword.len()..].split_once('(')?.0;
-        (attributes.contains("test]") || attributes.contains("test("))
-            .then(|| Test { name, is_long: attributes.contains("#[ignore") })
+        (attributes.contains("test]") || attributes.contains("test(")).then(|| Test {
+            name,
+            is_long: attributes.contains("#[ignore"),
+        })
     })
 }
 
@@ -93,7 +110,11 @@ fn guarantees_with_missing_tests_or_duplicate_ids_are_reported() {
                 | T4 | Has a long test. | [ignored](../../b.rs) |\n";
     let module = "mod tests {\n  #[tokio::test]\n  async fn moved() {}\n\n  fn helper() {}\n\
                   #[ignore]\n#[test]\nfn ignored() {}\n}\n";
-    let sources = Sources::of(&[(PAGE, page), ("a.rs", "#[test]\nfn exists() {}\n"), ("b.rs", module)]);
+    let sources = Sources::of(&[
+        (PAGE, page),
+        ("a.rs", "#[test]\nfn exists() {}\n"),
+        ("b.rs", module),
+    ]);
     let expected = [
         "T2: test moved is not in a.rs but in b.rs",
         "T2: duplicate ID",

@@ -11,7 +11,11 @@ pub fn broken(sources: &Sources) -> Vec<String> {
     for (page, text) in sources.markdown_files() {
         for target in targets(text).iter().filter(|target| !target.contains(':')) {
             let (path, anchor) = target.split_once('#').unwrap_or((target.as_str(), ""));
-            let file = if path.is_empty() { Some(page.to_owned()) } else { resolve(page, path) };
+            let file = if path.is_empty() {
+                Some(page.to_owned())
+            } else {
+                resolve(page, path)
+            };
             let Some(file) = file.filter(|file| sources.contains_file_or_directory(file)) else {
                 broken.push(format!("{page}: {target}: no such file"));
                 continue;
@@ -30,12 +34,17 @@ pub fn broken(sources: &Sources) -> Vec<String> {
 /// paths that start with a top-level source directory are checked.
 pub fn missing_source_files(sources: &Sources) -> Vec<String> {
     let is_source_path = |span: &&str| {
-        ["cli/", "control/", "dataplane/", "ebpf/", "tests/"].iter().any(|root| span.starts_with(root))
+        ["cli/", "control/", "dataplane/", "ebpf/", "tests/"]
+            .iter()
+            .any(|root| span.starts_with(root))
             && matches!(span.rsplit_once('.'), Some((_, "rs")))
     };
     let mut missing = Vec::new();
     for (file, text) in sources.markdown_files().chain(sources.rust_files()) {
-        let paths = text.split('`').filter(is_source_path).filter(|path| !sources.contains(path));
+        let paths = text
+            .split('`')
+            .filter(is_source_path)
+            .filter(|path| !sources.contains(path));
         missing.extend(paths.map(|path| format!("{file}: {path}")));
     }
     missing
@@ -44,7 +53,11 @@ pub fn missing_source_files(sources: &Sources) -> Vec<String> {
 /// Converts a link in `page` to a path relative to the repository root. Returns `None` if the link points outside the
 /// repository.
 pub fn resolve(page: &str, link: &str) -> Option<String> {
-    let mut path: Vec<&str> = if link.starts_with('/') { Vec::new() } else { page.split('/').collect() };
+    let mut path: Vec<&str> = if link.starts_with('/') {
+        Vec::new()
+    } else {
+        page.split('/').collect()
+    };
     path.pop();
     for segment in link.split('/') {
         match segment {
@@ -90,7 +103,11 @@ fn without_code_spans(text: &str) -> String {
 
 /// Returns the targets of the inline links, images and link reference definitions in `text`.
 fn targets(text: &str) -> Vec<String> {
-    let paragraphs: Vec<String> = prose(text).join("\n").split("\n\n").map(without_code_spans).collect();
+    let paragraphs: Vec<String> = prose(text)
+        .join("\n")
+        .split("\n\n")
+        .map(without_code_spans)
+        .collect();
     let text = paragraphs.join("\n");
     let inline = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     let definitions = text
@@ -98,14 +115,20 @@ fn targets(text: &str) -> Vec<String> {
         .filter_map(|line| line.strip_prefix('[')?.split_once(']'))
         .filter_map(|(label, rest)| rest.strip_prefix(':').filter(|_| !label.starts_with('^')));
     // Take only the first word, because a title may follow the link's target, as in `[text](target "title")`.
-    inline.chain(definitions).filter_map(|link| link.split_whitespace().next()).map(str::to_owned).collect()
+    inline
+        .chain(definitions)
+        .filter_map(|link| link.split_whitespace().next())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the anchors that GitHub generates for the headings in `text`. Repeated headings get `-1`, `-2` and so on.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for line in prose(text) {
-        let heading = line.strip_prefix('#').and_then(|rest| rest.trim_start_matches('#').strip_prefix(' '));
+        let heading = line
+            .strip_prefix('#')
+            .and_then(|rest| rest.trim_start_matches('#').strip_prefix(' '));
         let Some(heading) = heading else { continue };
         let mut slug = heading.trim().to_lowercase().replace(' ', "-");
         slug.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
@@ -129,5 +152,8 @@ fn broken_links_and_anchors_are_reported() {
         "README.md: docs/a.md#comment: no such heading",
         "README.md: ../README.md: no such file",
     ];
-    assert_eq!(broken(&Sources::of(&[("README.md", readme), ("docs/a.md", page)])), expected);
+    assert_eq!(
+        broken(&Sources::of(&[("README.md", readme), ("docs/a.md", page)])),
+        expected
+    );
 }

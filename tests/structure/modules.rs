@@ -52,7 +52,14 @@ impl Crate {
     pub fn read(sources: &Sources, file: &str) -> Self {
         let mut read = Self(Vec::new());
         let folder = folder_of(file).to_owned();
-        read.add_file(sources, &Location { file: file.to_owned(), folder }, 0);
+        read.add_file(
+            sources,
+            &Location {
+                file: file.to_owned(),
+                folder,
+            },
+            0,
+        );
         read
     }
 
@@ -94,7 +101,13 @@ impl Crate {
     fn add(&mut self, sources: &Sources, location: &Location, items: &[Item], parent: usize) -> usize {
         let number = self.0.len();
         let file = location.file.clone();
-        self.0.push(Module { file, parent, names: BTreeMap::new(), globs: Vec::new(), used: Vec::new() });
+        self.0.push(Module {
+            file,
+            parent,
+            names: BTreeMap::new(),
+            globs: Vec::new(),
+            used: Vec::new(),
+        });
         for item in items.iter().filter(|item| !paths::is_for_tests(attributes(item))) {
             self.0[number].used.extend(paths::named_by(item));
             match item {
@@ -116,7 +129,15 @@ impl Crate {
     fn add_child(&mut self, sources: &Sources, around: &Location, module: &ItemMod, parent: usize) -> usize {
         let folder = format!("{}/{}", around.folder, module.ident);
         if let Some((_, items)) = &module.content {
-            return self.add(sources, &Location { file: around.file.clone(), folder }, items, parent);
+            return self.add(
+                sources,
+                &Location {
+                    file: around.file.clone(),
+                    folder,
+                },
+                items,
+                parent,
+            );
         }
         let file = match path_attribute(module) {
             Some(path) => format!("{}/{path}", folder_of(&around.file)),
@@ -140,7 +161,9 @@ impl Crate {
             };
             path = rest;
         }
-        let Some((name, rest)) = path.split_first() else { return Vec::new() };
+        let Some((name, rest)) = path.split_first() else {
+            return Vec::new();
+        };
         let onwards = |path: &Path, next: &[String]| match hops {
             MAX_REEXPORT_DEPTH => Vec::new(),
             _ => self.resolve(at, &[path, next].concat(), hops + 1),
@@ -190,7 +213,9 @@ fn folder_of(file: &str) -> &str {
 fn path_attribute(module: &ItemMod) -> Option<String> {
     module.attrs.iter().find_map(|attribute| match &attribute.meta {
         Meta::NameValue(pair) if pair.path.is_ident("path") => match &pair.value {
-            syn::Expr::Lit(syn::ExprLit { lit: Lit::Str(path), .. }) => Some(path.value()),
+            syn::Expr::Lit(syn::ExprLit {
+                lit: Lit::Str(path), ..
+            }) => Some(path.value()),
             _ => None,
         },
         _ => None,

@@ -59,7 +59,11 @@ fn flatten(tree: &UseTree, prefix: &mut Path, imports: &mut Vec<Import>) {
         if last != "self" || path.is_empty() {
             path.push(last);
         }
-        let name = if name == "self" { path.last().cloned().unwrap_or_default() } else { name };
+        let name = if name == "self" {
+            path.last().cloned().unwrap_or_default()
+        } else {
+            name
+        };
         imports.push(Import { name, path });
     };
     match tree {
@@ -70,7 +74,10 @@ fn flatten(tree: &UseTree, prefix: &mut Path, imports: &mut Vec<Import>) {
         }
         UseTree::Name(name) => import(name.ident.to_string(), name.ident.to_string()),
         UseTree::Rename(name) => import(name.rename.to_string(), name.ident.to_string()),
-        UseTree::Glob(_) => imports.push(Import { name: "*".into(), path: prefix.clone() }),
+        UseTree::Glob(_) => imports.push(Import {
+            name: "*".into(),
+            path: prefix.clone(),
+        }),
         UseTree::Group(group) => {
             for tree in &group.items {
                 flatten(tree, prefix, imports);
@@ -93,13 +100,22 @@ impl<'ast> Visit<'ast> for Names {
         }
         // Record the path of each import, except for glob imports. A name from a glob import is recorded later, when
         // `visit_path` finds it in the code.
-        self.0
-            .extend(imports(item).into_iter().filter(|import| import.name != "*").map(|import| import.path));
+        self.0.extend(
+            imports(item)
+                .into_iter()
+                .filter(|import| import.name != "*")
+                .map(|import| import.path),
+        );
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
         if path.leading_colon.is_none() {
-            self.0.push(path.segments.iter().map(|segment| segment.ident.to_string()).collect());
+            self.0.push(
+                path.segments
+                    .iter()
+                    .map(|segment| segment.ident.to_string())
+                    .collect(),
+            );
         }
         visit::visit_path(self, path);
     }

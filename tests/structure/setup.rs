@@ -43,13 +43,19 @@ impl Machine {
         fs::create_dir(&bin).unwrap();
         for name in REAL_COMMANDS {
             let path = env::var_os("PATH").unwrap();
-            let real = env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file());
+            let real = env::split_paths(&path)
+                .map(|folder| folder.join(name))
+                .find(|file| file.is_file());
             symlink(real.unwrap(), bin.join(name)).unwrap();
         }
         // The home directory is also the checkout, in which a stub replaces the script that builds the images.
         let example = home.path().join("docs/examples/stack");
         fs::create_dir_all(&example).unwrap();
-        symlink(in_repository("tests/structure/setup_stub"), example.join("images")).unwrap();
+        symlink(
+            in_repository("tests/structure/setup_stub"),
+            example.join("images"),
+        )
+        .unwrap();
         symlink(in_repository(".ci"), home.path().join(".ci")).unwrap();
         let log = home.path().join("calls");
         let variables = [
@@ -66,14 +72,19 @@ impl Machine {
     fn with_apt(available: &[&str]) -> Self {
         let mut machine =
             Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd patchelf");
-        machine.variables.insert("STUB_AVAILABLE", available.join(" ").into());
+        machine
+            .variables
+            .insert("STUB_AVAILABLE", available.join(" ").into());
         machine
     }
 
     fn with_commands(self, names: &str) -> Self {
         for name in names.split(' ') {
-            symlink(in_repository("tests/structure/setup_stub"), self.home.path().join("bin").join(name))
-                .unwrap();
+            symlink(
+                in_repository("tests/structure/setup_stub"),
+                self.home.path().join("bin").join(name),
+            )
+            .unwrap();
         }
         self
     }
@@ -93,7 +104,11 @@ impl Machine {
             .output()
             .unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
-        Run { succeeded: output.status.success(), stderr, calls: fs::read_to_string(log).unwrap() }
+        Run {
+            succeeded: output.status.success(),
+            stderr,
+            calls: fs::read_to_string(log).unwrap(),
+        }
     }
 }
 
@@ -102,7 +117,10 @@ impl Run {
     /// `apt-get satisfy` had `--no-remove`.
     fn installed(&self) -> Vec<&str> {
         assert!(self.succeeded, "{self:#?}");
-        let installs = self.calls.lines().filter_map(|call| Some(call.split_once("apt-get satisfy ")?.1));
+        let installs = self
+            .calls
+            .lines()
+            .filter_map(|call| Some(call.split_once("apt-get satisfy ")?.1));
         installs
             .inspect(|arguments| assert!(arguments.contains("--no-remove"), "{arguments}"))
             .flat_map(|arguments| arguments.split(' ').filter(|word| !word.starts_with('-')))
@@ -124,18 +142,43 @@ fn in_repository(path: &str) -> PathBuf {
 #[test]
 fn setup_unpacks_rustc_into_cache_instead_of_installing_it() {
     let machine = Machine::with_apt(&[BPF_CORE]);
-    assert_eq!(machine.setup("").installed(), ["libllvm23", "iproute2", "curl", "runc", "libserver1"]);
-    assert!(machine.home.path().join(".cache/mesh/tools/rust/bin/rustc").exists());
+    assert_eq!(
+        machine.setup("").installed(),
+        ["libllvm23", "iproute2", "curl", "runc", "libserver1"]
+    );
+    assert!(
+        machine
+            .home
+            .path()
+            .join(".cache/mesh/tools/rust/bin/rustc")
+            .exists()
+    );
 }
 
 #[test]
 fn servers_are_unpacked_once_and_never_installed() {
-    let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
+    let machine = Machine::with_apt(&[])
+        .with_nightly_and_linker()
+        .with_commands(TEST_TOOLS);
     let run = machine.setup("tests");
-    assert!(run.installed().iter().all(|package| *package == "libserver1"), "{run:#?}");
-    assert!(run.calls.contains("reject-services") && !run.calls.contains("policy-rc.d"), "{run:#?}");
+    assert!(
+        run.installed().iter().all(|package| *package == "libserver1"),
+        "{run:#?}"
+    );
+    assert!(
+        run.calls.contains("reject-services") && !run.calls.contains("policy-rc.d"),
+        "{run:#?}"
+    );
     for server in SERVERS.split(' ') {
-        assert!(machine.home.path().join(".cache/mesh/tools/bin").join(server).exists(), "{server}");
+        assert!(
+            machine
+                .home
+                .path()
+                .join(".cache/mesh/tools/bin")
+                .join(server)
+                .exists(),
+            "{server}"
+        );
     }
     machine.setup("tests").assert_succeeded_without_root();
 }
@@ -143,12 +186,15 @@ fn servers_are_unpacked_once_and_never_installed() {
 #[test]
 fn apt_hook_rejects_packages_with_services() {
     let machine = Machine::with_apt(&[]);
-    for (postinst, accepted) in
-        [("ldconfig", true), ("deb-systemd-helper enable a", false), ("update-rc.d a defaults", false)]
-    {
+    for (postinst, accepted) in [
+        ("ldconfig", true),
+        ("deb-systemd-helper enable a", false),
+        ("update-rc.d a defaults", false),
+    ] {
         fs::write(machine.home.path().join("a.deb"), postinst).unwrap();
         let mut hook = Command::new("bash");
-        hook.args(["-c", "~/.ci/reject-services <<<~/a.deb"]).envs(&machine.variables);
+        hook.args(["-c", "~/.ci/reject-services <<<~/a.deb"])
+            .envs(&machine.variables);
         assert_eq!(hook.output().unwrap().status.success(), accepted, "{postinst}");
     }
 }
@@ -162,18 +208,29 @@ fn demo_and_test_stop_early_on_unsuitable_machine() {
     let path = format!("{}:{}", stubs.path().display(), env::var("PATH").unwrap());
     for target in ["demo", "test"] {
         let mut make = Command::new("make");
-        make.arg(target).current_dir(in_repository("")).env_clear().env("PATH", &path);
+        make.arg(target)
+            .current_dir(in_repository(""))
+            .env_clear()
+            .env("PATH", &path);
         let output = make.output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && !stderr.contains("setup"), "{stderr}");
-        assert!(["Rust 1.", "make check"].iter().all(|hint| stderr.contains(hint)), "{stderr}");
+        assert!(
+            ["Rust 1.", "make check"].iter().all(|hint| stderr.contains(hint)),
+            "{stderr}"
+        );
     }
 }
 
 #[test]
 fn grpc_libraries_are_installed_for_request_tests() {
-    let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
-    let run = machine.with_commands(SERVERS).with_commands("npm").setup("requests");
+    let machine = Machine::with_apt(&[])
+        .with_nightly_and_linker()
+        .with_commands(TEST_TOOLS);
+    let run = machine
+        .with_commands(SERVERS)
+        .with_commands("npm")
+        .setup("requests");
     assert_eq!(run.installed(), ["nodejs", "python3-grpcio", "bpftool"]);
     assert!(run.calls.contains("@grpc/grpc-js@1."), "{run:#?}");
 }
@@ -181,7 +238,9 @@ fn grpc_libraries_are_installed_for_request_tests() {
 #[test]
 fn nextest_is_built_once_if_download_fails() {
     for mode in ["check", "tests"] {
-        let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands("curl");
+        let machine = Machine::with_apt(&[])
+            .with_nightly_and_linker()
+            .with_commands("curl");
         assert!(machine.setup(mode).calls.contains("cargo install cargo-nextest"));
         assert!(!machine.setup(mode).calls.contains("cargo install"));
     }
@@ -190,7 +249,10 @@ fn nextest_is_built_once_if_download_fails() {
 #[test]
 fn setup_needs_no_apt_packages_if_tools_are_already_installed() {
     for machine in [Machine::without_apt(), Machine::with_apt(&[])] {
-        let machine = machine.with_nightly_and_linker().with_commands(TEST_TOOLS).with_commands(SERVERS);
+        let machine = machine
+            .with_nightly_and_linker()
+            .with_commands(TEST_TOOLS)
+            .with_commands(SERVERS);
         machine.setup("tests").assert_succeeded_without_root();
     }
 }
@@ -199,10 +261,19 @@ fn setup_needs_no_apt_packages_if_tools_are_already_installed() {
 fn setup_prints_instructions_for_tools_it_cannot_install() {
     for machine in [Machine::without_apt(), Machine::with_apt(&[])] {
         let run = machine.setup("");
-        assert!(!run.succeeded && run.stderr.contains("rustup component add rust-src"), "{run:#?}");
+        assert!(
+            !run.succeeded && run.stderr.contains("rustup component add rust-src"),
+            "{run:#?}"
+        );
     }
-    let run = Machine::without_apt().with_nightly_and_linker().with_commands("ip curl runc").setup("");
-    assert!(!run.succeeded && run.stderr.ends_with("packages: nftables\n"), "{run:#?}");
+    let run = Machine::without_apt()
+        .with_nightly_and_linker()
+        .with_commands("ip curl runc")
+        .setup("");
+    assert!(
+        !run.succeeded && run.stderr.ends_with("packages: nftables\n"),
+        "{run:#?}"
+    );
 }
 
 #[test]
@@ -225,6 +296,8 @@ fn installing_lint_tools_does_not_need_root_if_toolchain_exists() {
     unpacked.setup("lint").assert_succeeded_without_root();
 
     let mut installed = Machine::with_apt(&[BPF_CORE]).with_commands("bpf-linker");
-    installed.variables.insert("STUB_INSTALLED", format!("libllvm23 rustc-web {BPF_CORE}").into());
+    installed
+        .variables
+        .insert("STUB_INSTALLED", format!("libllvm23 rustc-web {BPF_CORE}").into());
     installed.setup("lint").assert_succeeded_without_root();
 }

@@ -12,7 +12,10 @@ impl Sources {
     /// Reads the files of the repository that contains the current directory.
     pub fn of_repository() -> Self {
         let current = std::env::current_dir().unwrap();
-        let root = current.ancestors().find(|folder| folder.join(crate::guarantees::PAGE).exists()).unwrap();
+        let root = current
+            .ancestors()
+            .find(|folder| folder.join(crate::guarantees::PAGE).exists())
+            .unwrap();
         let mut files = BTreeMap::new();
         read_folder(root, "", &mut files);
         Self(files)
@@ -20,7 +23,12 @@ impl Sources {
 
     /// Creates a fixture from pairs of path and contents.
     pub fn of(files: &[(&str, &str)]) -> Self {
-        Self(files.iter().map(|(path, text)| ((*path).into(), (*text).into())).collect())
+        Self(
+            files
+                .iter()
+                .map(|(path, text)| ((*path).into(), (*text).into()))
+                .collect(),
+        )
     }
 
     pub fn contains(&self, path: &str) -> bool {
@@ -50,12 +58,17 @@ impl Sources {
 
     /// Returns the root files of the libraries, binaries and build scripts.
     pub fn crate_roots(&self) -> Vec<&str> {
-        self.rust_files().map(|(file, _)| file).filter(|file| is_crate_root(file)).collect()
+        self.rust_files()
+            .map(|(file, _)| file)
+            .filter(|file| is_crate_root(file))
+            .collect()
     }
 }
 
 fn has_extension(path: &str, extension: &str) -> bool {
-    Path::new(path).extension().is_some_and(|actual| actual == extension)
+    Path::new(path)
+        .extension()
+        .is_some_and(|actual| actual == extension)
 }
 
 fn is_crate_root(file: &str) -> bool {
@@ -76,7 +89,10 @@ fn read_folder(folder: &Path, prefix: &str, files: &mut BTreeMap<String, String>
             if name != ".git" && name != "target" {
                 read_folder(&entry.path(), &format!("{path}/"), files);
             }
-        } else if ["rs", "md", "proto"].iter().any(|extension| has_extension(&name, extension)) {
+        } else if ["rs", "md", "proto"]
+            .iter()
+            .any(|extension| has_extension(&name, extension))
+        {
             files.insert(path, fs::read_to_string(entry.path()).unwrap());
         } else {
             files.insert(path, String::new());

@@ -5,6 +5,7 @@ mod client_paths;
 mod dependencies;
 mod mounts;
 mod networks;
+pub mod private_ports;
 mod routes;
 mod ship;
 pub mod single_host;
@@ -26,16 +27,30 @@ pub fn adapt(
     context: &LoadContext,
     warnings: &mut Vec<ComposeError>,
 ) -> Result<ClientPaths, ComposeError> {
+    for (name, service) in &mut project.services {
+        routes::adapt(service)
+            .and_then(|()| check_user_namespace(service))
+            .map_err(|error| error.under(&format!("services.{name}")))?;
+    }
     dependencies::adapt(project, warnings)?;
+    private_ports::apply_binding_address(project, &context.deployed.loopback_networks, warnings);
     networks::adapt(project, warnings)?;
     networks::replace_dots(project, stack, warnings)?;
     mounts::adapt(project, warnings)?;
     for (name, service) in &mut project.services {
-        resources(service)
-            .and_then(|()| routes::adapt(service))
-            .map_err(|error| error.under(&format!("services.{name}")))?;
+        resources(service).map_err(|error| error.under(&format!("services.{name}")))?;
     }
     client_paths::adapt(project, stack, context)
+}
+
+/// Fails if the service expects a user namespace. Its root user would be that of the node.
+fn check_user_namespace(service: &Service) -> Result<(), ComposeError> {
+    if matches!(service.userns_mode.as_str(), "" | "host") {
+        return Ok(());
+    }
+    let message =
+        "not supported: tasks have no user namespace; remove the key, and use `user` to run without root";
+    Err(ComposeError::new("userns_mode", message))
 }
 
 /// Moves `scale` and the Compose version 2 resource keys, such as `mem_limit`, into `deploy`. Fails if `deploy` already

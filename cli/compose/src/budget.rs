@@ -16,6 +16,10 @@ impl Budget {
     /// Adds `bytes` to the count. Fails if the total exceeds [`PROJECT_BYTES_MAX`].
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), ReadError> {
         let total = self.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if total > PROJECT_BYTES_MAX { Err(ReadError::TooLarge) } else { Ok(()) }
+        if total > PROJECT_BYTES_MAX {
+            Err(ReadError::TooLarge)
+        } else {
+            Ok(())
+        }
     }
 }

@@ -65,7 +65,11 @@ impl Build {
     /// Appends the default tag to an image name that has none.
     pub fn with_tag(name: &str) -> String {
         let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-        if has_tag { name.to_owned() } else { format!("{name}:latest") }
+        if has_tag {
+            name.to_owned()
+        } else {
+            format!("{name}:latest")
+        }
     }
 }
 
@@ -79,7 +83,11 @@ pub enum ImageName {
 }
 
 fn sections(file: &mut Fields) -> impl Iterator<Item = &mut Fields> {
-    let services = file.get_mut("services").and_then(Value::as_object_mut).into_iter().flatten();
+    let services = file
+        .get_mut("services")
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten();
     services.filter_map(|(_, service)| service.get_mut("build")?.as_object_mut())
 }
 
@@ -102,12 +110,17 @@ pub fn anchor(file: &mut Fields, context: &LoadContext) {
 /// Makes the directory of an included project the context of its builds that have none.
 pub fn set_default_contexts(file: &mut Fields, context: &LoadContext) {
     for section in sections(file) {
-        section.entry("context").or_insert_with(|| context.path(".").to_string_lossy().into());
+        section
+            .entry("context")
+            .or_insert_with(|| context.path(".").to_string_lossy().into());
     }
 }
 
 fn is_remote(context: &str) -> bool {
-    context.contains("://") || ["git@", "github.com/", "service:"].iter().any(|it| context.starts_with(it))
+    context.contains("://")
+        || ["git@", "github.com/", "service:"]
+            .iter()
+            .any(|it| context.starts_with(it))
 }
 
 fn image_name(stack: &str, name: &str, service: &Value) -> (String, ImageName) {
@@ -122,7 +135,9 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn tags(section: &Value) -> impl Iterator<Item = String> {
-    items(&section["tags"]).filter_map(Value::as_str).map(Build::with_tag)
+    items(&section["tags"])
+        .filter_map(Value::as_str)
+        .map(Build::with_tag)
 }
 
 /// Replaces each `build` section of `file` with the name of its image, and returns those names with their tags. Also
@@ -130,9 +145,16 @@ fn tags(section: &Value) -> impl Iterator<Item = String> {
 pub fn replace_with_images(file: &mut Fields, stack: &str) -> BTreeMap<String, ImageName> {
     let (mut images, mut of_builds, mut of_tasks) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let source = |secret: &Value| secret["source"].as_str().map(str::to_owned);
-    for (name, service) in file.get_mut("services").and_then(Value::as_object_mut).into_iter().flatten() {
+    for (name, service) in file
+        .get_mut("services")
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten()
+    {
         of_tasks.extend(
-            items(&service["secrets"]).filter_map(source).chain(crate::project::route_secrets(service)),
+            items(&service["secrets"])
+                .filter_map(source)
+                .chain(crate::project::route_secrets(service)),
         );
         let (image, origin) = image_name(stack, name, service);
         if let Value::Object(service) = service
@@ -156,7 +178,11 @@ pub fn replace_with_images(file: &mut Fields, stack: &str) -> BTreeMap<String, I
 /// Fails if a key cannot be honoured, or if two builds of an image differ.
 pub fn builds(file: &Fields, stack: &str, context: &LoadContext) -> Result<Vec<Build>, ComposeError> {
     let mut builds: Vec<Build> = Vec::new();
-    let services = file.get("services").and_then(Value::as_object).into_iter().flatten();
+    let services = file
+        .get("services")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten();
     for (name, service) in services.filter(|(_, service)| service.get("build").is_some()) {
         let (key, (image, _)) = (format!("services.{name}.build"), image_name(stack, name, service));
         let mut build = convert(&image, service, context).map_err(at(&key))?;
@@ -181,9 +207,14 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
     let section = &service["build"];
     unsupported::check(&Shape::Mapping(&BUILD), section, "", &mut Vec::new())?;
     if image.contains('@') {
-        return Err(ComposeError::invalid("a built image gets a new digest; remove the digest from `image`"));
+        return Err(ComposeError::invalid(
+            "a built image gets a new digest; remove the digest from `image`",
+        ));
     }
-    if values(&section["additional_contexts"], context).iter().any(|it| it.contains("=service:")) {
+    if values(&section["additional_contexts"], context)
+        .iter()
+        .any(|it| it.contains("=service:"))
+    {
         let message =
             "not supported: another service as a context; use the stages of one Dockerfile and `target`";
         return Err(ComposeError::new("additional_contexts", message));
@@ -198,13 +229,21 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
         pull: section["pull"] == true,
         ..Build::default()
     };
-    context.check_links(Path::new(&build.context)).map_err(at("context"))?;
-    let others = section["additional_contexts"].as_object().into_iter().flat_map(Map::values);
+    context
+        .check_links(Path::new(&build.context))
+        .map_err(at("context"))?;
+    let others = section["additional_contexts"]
+        .as_object()
+        .into_iter()
+        .flat_map(Map::values);
     for path in others.filter_map(Value::as_str) {
-        context.check_links(Path::new(path)).map_err(at("additional_contexts"))?;
+        context
+            .check_links(Path::new(path))
+            .map_err(at("additional_contexts"))?;
     }
-    if let Some(name) =
-        build.names().find(|name| TRANSPORTS.split(' ').any(|it| name.split(':').next() == Some(it)))
+    if let Some(name) = build
+        .names()
+        .find(|name| TRANSPORTS.split(' ').any(|it| name.split(':').next() == Some(it)))
     {
         return Err(ComposeError::invalid(format!(
             "{name} is a destination for buildah; give the image another name"
@@ -213,9 +252,15 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
     let default_file = Path::new(&build.context).join("Dockerfile");
     if let Some(path) = text("dockerfile") {
         if build.inline_dockerfile.is_some() {
-            return Err(ComposeError::invalid("set only one of `dockerfile` and `dockerfile_inline`"));
+            return Err(ComposeError::invalid(
+                "set only one of `dockerfile` and `dockerfile_inline`",
+            ));
         }
-        let dir = Path::new(if is_remote(&build.context) { "" } else { &build.context });
+        let dir = Path::new(if is_remote(&build.context) {
+            ""
+        } else {
+            &build.context
+        });
         if !is_remote(&build.context) {
             context
                 .check_links(&context.path(&dir.join(&path).to_string_lossy()))
@@ -227,7 +272,11 @@ fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build,
     }
     for (key, flag) in FLAGS {
         for value in values(&section[key], context) {
-            let value = if key == "ssh" { value.trim_end_matches('=') } else { &value };
+            let value = if key == "ssh" {
+                value.trim_end_matches('=')
+            } else {
+                &value
+            };
             context.budget.spend(value.len())?;
             build.flags.push(format!("--{flag}={value}"));
         }
@@ -241,13 +290,18 @@ fn values(value: &Value, context: &LoadContext) -> Vec<String> {
     let text = |value: &Value| match value {
         Value::Null => None,
         Value::String(text) => Some(text.clone()),
-        Value::Object(_) => {
-            Some(["soft", "hard"].map(|key| value[key].as_i64().unwrap_or(0).to_string()).join(":"))
-        }
+        Value::Object(_) => Some(
+            ["soft", "hard"]
+                .map(|key| value[key].as_i64().unwrap_or(0).to_string())
+                .join(":"),
+        ),
         other => Some(other.to_string()),
     };
     let pair = |(key, value): (&String, &Value)| {
-        Some(format!("{key}={}", text(value).or_else(|| context.variables.get(key).cloned())?))
+        Some(format!(
+            "{key}={}",
+            text(value).or_else(|| context.variables.get(key).cloned())?
+        ))
     };
     match value {
         Value::Array(items) => items.iter().filter_map(text).collect(),
@@ -262,7 +316,10 @@ fn add_secret(
     file: &Fields,
     context: &LoadContext,
 ) -> Result<(), ComposeError> {
-    if let Some(key) = ["uid", "gid", "mode"].into_iter().find(|key| reference.get(key).is_some()) {
+    if let Some(key) = ["uid", "gid", "mode"]
+        .into_iter()
+        .find(|key| reference.get(key).is_some())
+    {
         return Err(ComposeError::invalid(format!(
             "set {key} in the Dockerfile's `RUN --mount=type=secret` instead"
         )));

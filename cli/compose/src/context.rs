@@ -35,10 +35,12 @@ pub struct LoadContext {
     pub deployed: Deployed,
     /// The enabled profiles. If the list is empty, the variable `COMPOSE_PROFILES` supplies them.
     pub profiles: Vec<String>,
-    /// The meaning to give the files. `None` selects Swarm's if a file declares version 3, and Compose's otherwise.
+    /// The meaning to give the files. `None` selects Compose's.
     pub dialect: Option<Dialect>,
     /// The stack's name, which is the value of `COMPOSE_PROJECT_NAME`. `None` takes the name from the project.
     pub project_name: Option<String>,
+    /// The warnings about the files that [`Self::add_env_files`] has read.
+    pub warnings: Vec<ComposeError>,
 }
 
 /// The size and ownership of a regular file.
@@ -69,6 +71,7 @@ impl LoadContext {
             profiles: Vec::new(),
             dialect: None,
             project_name: None,
+            warnings: Vec::new(),
         }
     }
 
@@ -80,37 +83,74 @@ impl LoadContext {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
         let own = self.variables.clone();
         for path in paths.iter().chain(&default) {
-            let swarm = self.variables.clone().into_iter().chain(self.swarm_variables.clone()).collect();
+            let swarm = self
+                .variables
+                .clone()
+                .into_iter()
+                .chain(self.swarm_variables.clone())
+                .collect();
             // Read the file only once, because it may be a pipe.
             let text = self.text(path)?;
-            let read = |fixed| self.parse_env(path, &text, fixed, &self.variables, &mut Vec::new());
-            let fixed = if self.dialect == Some(Dialect::Swarm) { &swarm } else { &own };
-            let added = read(fixed)?;
-            let for_swarm = read(&swarm).unwrap_or_else(|_| added.clone());
-            self.variables.extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
-            self.swarm_variables.extend(for_swarm.into_iter().filter(|(name, _)| !own.contains_key(name)));
+            let read =
+                |fixed, warnings: &mut _| self.parse_env(path, &text, fixed, &self.variables, warnings);
+            let fixed = if self.dialect == Some(Dialect::Swarm) {
+                &swarm
+            } else {
+                &own
+            };
+            let mut warnings = Vec::new();
+            let added = read(fixed, &mut warnings)?;
+            let for_swarm = read(&swarm, &mut Vec::new()).unwrap_or_else(|_| added.clone());
+            if !self.warnings.ends_with(&warnings) {
+                self.warnings.extend(warnings);
+            }
+            self.variables
+                .extend(added.into_iter().filter(|(name, _)| !own.contains_key(name)));
+            self.swarm_variables
+                .extend(for_swarm.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
     }
 
     /// Returns whether `profile` is enabled. The name `*` enables all profiles.
     pub(crate) fn has_profile(&self, profile: &str) -> bool {
-        let default = self.variables.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
-        let mut enabled = self.profiles.iter().chain(default).flat_map(|list| list.split(','));
+        let default = self
+            .variables
+            .get("COMPOSE_PROFILES")
+            .filter(|_| self.profiles.is_empty());
+        let mut enabled = self
+            .profiles
+            .iter()
+            .chain(default)
+            .flat_map(|list| list.split(','));
         enabled.any(|name| name.trim() == profile || name == "*")
     }
 
-    /// Parses the `text` of the environment file at `path`. [`dotenv::parse`] describes the other arguments.
+    /// Parses the `text` of the environment file at `path`, and warns of each line that uses an unset variable.
+    /// [`dotenv::parse`] describes the other arguments.
     pub(crate) fn parse_env(
         &self,
         path: &Path,
         text: &str,
         environment: &Variables,
         earlier: &Variables,
-        unset_lines: &mut Vec<usize>,
+        warnings: &mut Vec<ComposeError>,
     ) -> Result<Variables, ReadError> {
-        let variables = dotenv::parse(text, environment, earlier, unset_lines)
-            .map_err(|error| ReadError::Syntax { path: path.to_owned(), error })?;
+        let mut unset_lines = Vec::new();
+        let variables = dotenv::parse(text, environment, earlier, &mut unset_lines).map_err(|error| {
+            ReadError::Syntax {
+                path: path.to_owned(),
+                error,
+            }
+        })?;
+        // Omit the variable's name, which may be the rest of a password that contains `$`.
+        warnings.extend(unset_lines.into_iter().map(|line| {
+            let hint = "to keep a dollar sign, put the value in single quotes";
+            ComposeError::invalid(format!(
+                "line {line} of {} uses an unset variable; {hint}",
+                path.display()
+            ))
+        }));
         self.budget.spend(variables.values().map(String::len).sum())?;
         Ok(variables)
     }
@@ -121,7 +161,12 @@ impl LoadContext {
 
     /// Returns the context for an included or extended file, whose paths are relative to `base_dir`.
     pub(crate) fn nested(&self, base_dir: PathBuf) -> Self {
-        Self { base_dir, top_dir: Some(self.project_dir()), ..self.clone() }
+        Self {
+            base_dir,
+            top_dir: Some(self.project_dir()),
+            warnings: Vec::new(),
+            ..self.clone()
+        }
     }
 
     fn project_dir(&self) -> PathBuf {
@@ -140,25 +185,34 @@ impl LoadContext {
             return Ok(());
         }
         let real = |path: &Path| {
-            (self.real_path)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })
+            (self.real_path)(path).map_err(|error| ReadError::Io {
+                path: path.to_owned(),
+                error,
+            })
         };
         let target = real(path)?;
         if target.starts_with(real(&self.project_dir())?) {
             Ok(())
         } else {
-            Err(ReadError::Escapes { path: path.to_owned(), target })
+            Err(ReadError::Escapes {
+                path: path.to_owned(),
+                target,
+            })
         }
     }
 
     pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>, ReadError> {
         self.check_links(path)?;
-        let bytes = (self.read)(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
+        let bytes = (self.read)(path).map_err(|error| ReadError::Io {
+            path: path.to_owned(),
+            error,
+        })?;
         self.budget.spend(bytes.len())?;
         Ok(bytes)
     }
 
     pub(crate) fn text(&self, path: &Path) -> Result<String, ReadError> {
-        String::from_utf8(self.bytes(path)?).map_err(|_| ReadError::NotText { path: path.to_owned() })
+        Ok(mesh_text::decode(&self.bytes(path)?).into_owned())
     }
 }
 
@@ -167,10 +221,11 @@ impl LoadContext {
 pub enum ReadError {
     #[error("cannot read {path}: {error}")]
     Io { path: PathBuf, error: io::Error },
-    #[error("cannot read {path}: the file is not valid UTF-8")]
-    NotText { path: PathBuf },
     #[error("cannot read {path}: {error}")]
-    Syntax { path: PathBuf, error: dotenv::SyntaxError },
+    Syntax {
+        path: PathBuf,
+        error: dotenv::SyntaxError,
+    },
     #[error(
         "{path} leads through a symbolic link to {target}, outside the project; to use that path, name it directly"
     )]

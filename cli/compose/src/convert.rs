@@ -70,15 +70,28 @@ pub fn stack(project: &Project, name: &str, context: &LoadContext) -> Result<Sta
         let (key, service) = (format!("services.{name}"), &project.services[name]);
         let spec = service::spec(name, service, &names, context).map_err(|error| error.under(&key))?;
         let policy = pull_policy(&service.pull_policy).map_err(at(&format!("{key}.pull_policy")))?;
-        stack.pull_policies.extend(policy.map(|policy| (spec.name.clone(), policy)));
+        stack
+            .pull_policies
+            .extend(policy.map(|policy| (spec.name.clone(), policy)));
         stack.keys.insert(("service", spec.name.clone()), key);
         stack.services.push(spec);
     }
-    let networks = project.networks.iter().map(|(name, network)| ("network", name, &network.name));
-    let secrets = project.secrets.iter().map(|(name, secret)| ("secret", name, &secret.name));
-    let configs = project.configs.iter().map(|(name, config)| ("config", name, &config.name));
+    let networks = project
+        .networks
+        .iter()
+        .map(|(name, network)| ("network", name, &network.name));
+    let secrets = project
+        .secrets
+        .iter()
+        .map(|(name, secret)| ("secret", name, &secret.name));
+    let configs = project
+        .configs
+        .iter()
+        .map(|(name, config)| ("config", name, &config.name));
     for (kind, name, explicit) in networks.chain(secrets).chain(configs) {
-        stack.keys.insert((kind, names.scoped(name, explicit)), format!("{kind}s.{name}"));
+        stack
+            .keys
+            .insert((kind, names.scoped(name, explicit)), format!("{kind}s.{name}"));
     }
     Ok(stack)
 }
@@ -114,7 +127,11 @@ struct Names<'a> {
 impl Names<'_> {
     /// Returns a resource's name in the cluster: `explicit` if it is not empty, otherwise `{stack}_{name}`.
     fn scoped(&self, name: &str, explicit: &str) -> String {
-        if explicit.is_empty() { format!("{}_{name}", self.stack) } else { explicit.to_owned() }
+        if explicit.is_empty() {
+            format!("{}_{name}", self.stack)
+        } else {
+            explicit.to_owned()
+        }
     }
 
     fn service(&self, name: &str) -> String {

@@ -12,6 +12,10 @@ pub enum SyntaxError {
     Name { line: usize },
     #[error("line {line}: unterminated quote")]
     Quote { line: usize },
+    #[error("line {line}: text follows the closing quote; put the whole value in one pair of quotes")]
+    AfterQuote { line: usize },
+    #[error("line {line}: {}", mesh_text::DAMAGED)]
+    Encoding { line: usize },
     #[error("line {line}: {error}")]
     Variable { line: usize, error: TemplateError },
 }
@@ -28,7 +32,7 @@ pub fn parse(
 ) -> Result<Variables, SyntaxError> {
     let (mut parsed, mut scope) = (Variables::new(), earlier.clone());
     scope.extend(environment.clone());
-    let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().zip(1..);
+    let mut lines = text.lines().zip(1..);
     let mut bytes = 0;
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();
@@ -36,29 +40,52 @@ pub fn parse(
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line);
-        let (name, value) =
-            line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
+        let (name, value) = line
+            .split_once(['=', ':'])
+            .map_or((line, None), |(name, value)| (name, Some(value)));
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
             return Err(SyntaxError::Name { line: number });
         }
         let Some(value) = value else {
-            parsed.extend(environment.get(name).map(|value| (name.to_owned(), value.clone())));
+            parsed.extend(
+                environment
+                    .get(name)
+                    .map(|value| (name.to_owned(), value.clone())),
+            );
             continue;
         };
         let template = match value.trim_start().split_at_checked(1) {
             Some((quote @ ("'" | "\""), first)) => {
-                let rest = lines.by_ref().flat_map(|(line, _)| ['\n'].into_iter().chain(line.chars()));
-                unquote(quote == "'", first.chars().chain(rest)).ok_or(SyntaxError::Quote { line: number })?
+                let mut template = String::new();
+                let mut rest = unquote(quote == "'", first, &mut template);
+                while rest.is_none() {
+                    template.push('\n');
+                    let (next, _) = lines.next().ok_or(SyntaxError::Quote { line: number })?;
+                    rest = unquote(quote == "'", next, &mut template);
+                }
+                if rest
+                    .map(str::trim_start)
+                    .is_some_and(|it| !it.is_empty() && !it.starts_with('#'))
+                {
+                    return Err(SyntaxError::AfterQuote { line: number });
+                }
+                template
             }
             _ => value.split(" #").next().unwrap_or_default().trim().to_owned(),
         };
+        if mesh_text::is_damaged(name) || mesh_text::is_damaged(&template) {
+            return Err(SyntaxError::Encoding { line: number });
+        }
         let mut unset = Vec::new();
         let value = substitute(&template, &scope, &mut unset)
             .map_err(|error| SyntaxError::Variable { line: number, error })?;
         bytes += value.len();
         if bytes > EXPANDED_BYTES_MAX {
-            return Err(SyntaxError::Variable { line: number, error: TemplateError::TooLarge });
+            return Err(SyntaxError::Variable {
+                line: number,
+                error: TemplateError::TooLarge,
+            });
         }
         unset_lines.extend((!unset.is_empty()).then_some(number));
         if !environment.contains_key(name) {
@@ -69,23 +96,23 @@ pub fn parse(
     Ok(parsed)
 }
 
-/// Reads a quoted value up to its closing quote. Escapes literal dollar signs as `$$` to protect them from variable
-/// substitution. Returns `None` if the closing quote is missing.
-fn unquote(is_single: bool, letters: impl Iterator<Item = char>) -> Option<String> {
+/// Appends one line of a quoted value to `value`, and returns the text after the closing quote if the line has one.
+/// Escapes literal dollar signs as `$$` to protect them from variable substitution.
+fn unquote<'a>(is_single: bool, line: &'a str, value: &mut String) -> Option<&'a str> {
     let quote = if is_single { '\'' } else { '"' };
-    let (mut value, mut letters) = (String::new(), letters.peekable());
+    let mut letters = line.chars();
     loop {
         match letters.next()? {
-            letter if letter == quote => return Some(value),
+            letter if letter == quote => return Some(letters.as_str()),
             '$' if is_single => value.push_str("$$"),
-            '\\' if is_single => value.push(letters.next_if_eq(&quote).unwrap_or('\\')),
-            '\\' => match letters.next()? {
-                'n' => value.push('\n'),
-                'r' => value.push('\r'),
-                't' => value.push('\t'),
-                '$' => value.push_str("$$"),
-                letter @ ('"' | '\\') => value.push(letter),
-                letter => value.extend(['\\', letter]),
+            '\\' if is_single && letters.as_str().starts_with(quote) => value.extend(letters.next()),
+            '\\' if !is_single => match letters.next() {
+                Some('n') => value.push('\n'),
+                Some('r') => value.push('\r'),
+                Some('t') => value.push('\t'),
+                Some('$') => value.push_str("$$"),
+                Some(letter @ ('"' | '\\')) => value.push(letter),
+                other => value.extend(['\\'].into_iter().chain(other)),
             },
             letter => value.push(letter),
         }
@@ -119,6 +146,9 @@ mod tests {
         ] {
             assert_eq!(parse(text, &environment).unwrap()["VAR"], expected, "{text}");
         }
-        assert_eq!(parse("\nA=\"secret", &environment), Err("line 2: unterminated quote".to_owned()));
+        assert_eq!(
+            parse("\nA=\"secret", &environment),
+            Err("line 2: unterminated quote".to_owned())
+        );
     }
 }

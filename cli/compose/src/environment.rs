@@ -4,6 +4,7 @@
 
 use serde_json::{Map, Value};
 
+use crate::context::ReadError;
 use crate::error::at;
 use crate::notation::env;
 use crate::variables::Variables;
@@ -23,34 +24,45 @@ pub fn set_environment(
     context: &LoadContext,
     warnings: &mut Vec<ComposeError>,
 ) -> Result<(), ComposeError> {
-    let own = service.get("environment").and_then(Value::as_object).cloned().unwrap_or_default();
+    let own = service
+        .get("environment")
+        .and_then(Value::as_object)
+        .cloned()
+        .unwrap_or_default();
     // With Compose's meaning, a file can also use the service's own variables and those of earlier files.
     let is_compose = context.dialect == Some(Dialect::Compose);
-    let visible = own.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
-    let scope = visible.filter(|_| is_compose).chain(context.variables.clone()).collect();
+    let visible = own
+        .iter()
+        .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+    let files = service
+        .get("env_file")
+        .and_then(Value::as_array)
+        .map_or(&[][..], Vec::as_slice);
+    let outer = files.first().into_iter().flat_map(|_| context.variables.clone());
+    let scope: Variables = visible.filter(|_| is_compose).chain(outer).collect();
     let (key, mut read, none) = (format!("{key}.env_file"), Variables::new(), Variables::new());
-    for file in service.get("env_file").and_then(Value::as_array).into_iter().flatten() {
+    for file in files {
         let path = context.path(file.get("path").unwrap_or(file).as_str().unwrap_or_default());
         if file["required"] == false && (context.stat)(&path).is_none() {
             continue;
         }
         let is_implicitly_raw = is_literal && file.is_string();
         let text = context.text(&path).map_err(at(&key))?;
-        let mut unset_lines = Vec::new();
+        let mut unset = Vec::new();
         let variables = if is_implicitly_raw || file["format"] == "raw" {
-            raw_env_file(&text, &scope)
+            let read = env::file(&text, |name| scope.get(name).cloned());
+            read.map(Variables::from_iter)
+                .map_err(|error| ReadError::Syntax { path, error })
         } else {
-            let earlier = if is_compose { &read } else { &none };
-            context.parse_env(&path, &text, &scope, earlier, &mut unset_lines).map_err(ComposeError::from)
-        };
-        // Omit the variable name from the warning. The supposed name may be the rest of a password that contains `$`.
-        warnings.extend(unset_lines.into_iter().map(|line| {
-            let hint = "to keep a dollar sign, put the value in single quotes";
-            ComposeError::new(
-                &key,
-                format!("line {line} of {} uses an unset variable; {hint}", path.display()),
+            context.parse_env(
+                &path,
+                &text,
+                &scope,
+                if is_compose { &read } else { &none },
+                &mut unset,
             )
-        }));
+        };
+        warnings.extend(unset.into_iter().map(at(&key)));
         for (name, value) in variables.map_err(at(&key))? {
             if is_implicitly_raw && value.starts_with(['"', '\'']) {
                 let message = format!(
@@ -61,7 +73,11 @@ pub fn set_environment(
             read.insert(name, value);
         }
     }
-    let mut all = read.into_iter().map(|(name, value)| (name, value.into())).chain(own).collect();
+    let mut all = read
+        .into_iter()
+        .map(|(name, value)| (name, value.into()))
+        .chain(own)
+        .collect();
     inherit(&mut all, is_literal, context)?;
     if !all.is_empty() {
         service.insert("environment".to_owned(), all.into());
@@ -85,24 +101,29 @@ pub fn inherit(
     Ok(())
 }
 
-/// Reads an environment file without interpreting quotes or variables. `scope` supplies the values of bare names.
-fn raw_env_file(text: &str, scope: &Variables) -> Result<Variables, ComposeError> {
-    let variables = env::lines(text).map(|line| env::variable(line, |name| scope.get(name).cloned()));
-    Ok(variables.filter_map(Result::transpose).collect::<Result<_, _>>()?)
-}
-
 /// Merges a service's `label_file` entries into `labels`, whose own entries take precedence.
-pub fn set_labels(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
-    let Some(Value::Array(files)) = service.remove("label_file") else { return Ok(()) };
+pub fn set_labels(
+    key: &str,
+    service: &mut Fields,
+    context: &LoadContext,
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    let Some(Value::Array(files)) = service.remove("label_file") else {
+        return Ok(());
+    };
+    let key = format!("{key}.label_file");
     let labels = service.entry("labels").or_insert_with(|| Fields::new().into());
-    for path in files.iter().rev().filter_map(Value::as_str).map(|path| context.path(path)) {
-        for (name, value) in context.parse_env(
-            &path,
-            &context.text(&path)?,
-            &context.variables,
-            &Variables::new(),
-            &mut Vec::new(),
-        )? {
+    for path in files
+        .iter()
+        .rev()
+        .filter_map(Value::as_str)
+        .map(|path| context.path(path))
+    {
+        let text = context.text(&path).map_err(at(&key))?;
+        let mut unset = Vec::new();
+        let read = context.parse_env(&path, &text, &context.variables, &Variables::new(), &mut unset);
+        warnings.extend(unset.into_iter().map(at(&key)));
+        for (name, value) in read.map_err(at(&key))? {
             if labels.get(&name).is_none() {
                 labels[name] = value.into();
             }

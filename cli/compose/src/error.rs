@@ -17,7 +17,11 @@ pub struct ComposeError {
 
 impl ComposeError {
     pub(crate) fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { location: None, key: key.into(), message: message.into() }
+        Self {
+            location: None,
+            key: key.into(),
+            message: message.into(),
+        }
     }
 
     /// Creates an error without a key. The caller that knows the value's key adds it with [`at`].
@@ -28,7 +32,11 @@ impl ComposeError {
     /// Prefixes the error's key with the dotted path `parent`.
     pub(crate) fn under(self, parent: &str) -> Self {
         Self {
-            key: if self.key.is_empty() { parent.to_owned() } else { format!("{parent}.{}", self.key) },
+            key: if self.key.is_empty() {
+                parent.to_owned()
+            } else {
+                format!("{parent}.{}", self.key)
+            },
             ..self
         }
     }
@@ -67,7 +75,15 @@ impl Locations {
     /// file. If no file contains the key, uses the location of the closest parent key.
     pub fn locate(&self, error: ComposeError) -> ComposeError {
         let mut keys = std::iter::successors(Some(error.key.as_str()), |key| Some(key.rsplit_once('.')?.0));
-        let find = |key| self.0.iter().rev().find_map(|(file, lines)| Some((file.clone(), *lines.get(key)?)));
-        ComposeError { location: error.location.clone().or_else(|| keys.find_map(find)), ..error }
+        let find = |key| {
+            self.0
+                .iter()
+                .rev()
+                .find_map(|(file, lines)| Some((file.clone(), *lines.get(key)?)))
+        };
+        ComposeError {
+            location: error.location.clone().or_else(|| keys.find_map(find)),
+            ..error
+        }
     }
 }

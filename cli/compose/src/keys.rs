@@ -122,7 +122,11 @@ pub struct Key {
 }
 
 const fn key(name: &'static str, shape: Shape) -> Key {
-    Key { name, shape, keeps_blank: false }
+    Key {
+        name,
+        shape,
+        keeps_blank: false,
+    }
 }
 
 const fn ignored(name: &'static str, explanation: &'static str) -> Key {
@@ -135,16 +139,26 @@ const fn unsupported(name: &'static str, explanation: &'static str) -> Key {
 
 impl Key {
     const fn keep_blank(self) -> Self {
-        Self { keeps_blank: true, ..self }
+        Self {
+            keeps_blank: true,
+            ..self
+        }
     }
 }
 
 const fn keys(list: &'static [Key]) -> Keys {
-    Keys { list, required: &[], is_optional: false }
+    Keys {
+        list,
+        required: &[],
+        is_optional: false,
+    }
 }
 
 impl Keys {
     const fn optional(self) -> Self {
-        Self { is_optional: true, ..self }
+        Self {
+            is_optional: true,
+            ..self
+        }
     }
 }

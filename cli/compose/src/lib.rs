@@ -37,7 +37,6 @@ mod build;
 mod context;
 mod convert;
 mod dialect;
-mod differences;
 mod dotenv;
 mod environment;
 mod error;
@@ -59,9 +58,12 @@ mod variables;
 mod volumes;
 mod yaml;
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
 use self::adapt::CLIENT_PATH_KEY;
+pub use self::adapt::private_ports::is_loopback_network;
 pub use self::adapt::{ClientPaths, Deployed, NewVolume};
 pub use self::budget::Budget;
 pub use self::build::{Build, ImageName};
@@ -90,8 +92,8 @@ pub struct Compose {
     sources: Vec<SourceFile>,
     interpolate: bool,
     locations: Locations,
-    /// Whether a file declares version 3 and has Swarm's meaning.
-    pub is_version_3: bool,
+    /// Whether a top-level file declares version 3, which suggests that it was written for Swarm.
+    pub declares_version_3: bool,
     /// The meaning that the files were given.
     pub dialect: Dialect,
     /// Warnings from reading the files, for example about unset variables.
@@ -113,19 +115,37 @@ impl Compose {
         let mut loader = Loader {
             interpolate,
             dialect,
-            is_version_3: false,
             locations: Locations::default(),
-            warnings: Vec::new(),
+            warnings: context.warnings.clone(),
+            extended: BTreeMap::new(),
         };
-        let mut file = loader.project(files, context, 0).map_err(|error| loader.locations.locate(error))?;
-        let Loader { locations, is_version_3, mut warnings, .. } = loader;
+        let mut file = loader
+            .project(files, context, 0)
+            .map_err(|error| loader.locations.locate(error))?;
+        let Loader {
+            locations,
+            mut warnings,
+            ..
+        } = loader;
         if dialect == Dialect::Compose {
             merge::normalize(&Shape::Mapping(&FILE_KEYS), &mut file);
         }
         project::apply_profiles(&mut file, context);
         resolve::finish(&mut file, context, &mut warnings).map_err(|error| locations.locate(error))?;
-        let warnings = warnings.into_iter().map(|warning| locations.locate(warning)).collect();
-        Ok(Self { file, sources: files.to_vec(), interpolate, locations, is_version_3, dialect, warnings })
+        let warnings = warnings
+            .into_iter()
+            .map(|warning| locations.locate(warning))
+            .collect();
+        let declares_version_3 = project::declares_version_3(files, context);
+        Ok(Self {
+            file,
+            sources: files.to_vec(),
+            interpolate,
+            locations,
+            declares_version_3,
+            dialect,
+            warnings,
+        })
     }
 
     /// Returns the project's top-level `name`.
@@ -135,7 +155,12 @@ impl Compose {
 
     /// Returns the names that the services have in the stack `stack`.
     pub fn service_names(&self, stack: &str) -> Vec<String> {
-        let names = self.file.get("services").and_then(Value::as_object).into_iter().flat_map(Map::keys);
+        let names = self
+            .file
+            .get("services")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flat_map(Map::keys);
         names.map(|name| convert::service_name(stack, name)).collect()
     }
 
@@ -147,11 +172,30 @@ impl Compose {
     /// Returns whether a service mounts a relative path that may become a volume. Only then does [`Self::stack`] need
     /// [`Deployed::volumes`].
     pub fn mounts_client_directory(&self, context: &LoadContext) -> bool {
-        let services = self.file.get("services").and_then(Value::as_object).into_iter().flat_map(Map::values);
-        let mounts = services.filter_map(|service| service["volumes"].as_array()).flatten();
-        let mut paths =
-            mounts.filter(|it| it[CLIENT_PATH_KEY].is_string()).filter_map(|it| it["source"].as_str());
+        let services = self
+            .file
+            .get("services")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flat_map(Map::values);
+        let mounts = services
+            .filter_map(|service| service["volumes"].as_array())
+            .flatten();
+        let mut paths = mounts
+            .filter(|it| it[CLIENT_PATH_KEY].is_string())
+            .filter_map(|it| it["source"].as_str());
         paths.any(|path| (context.stat)(path.as_ref()).is_none())
+    }
+
+    /// Returns whether a network is external. Only then does [`Self::stack`] need the networks in [`Deployed`].
+    pub fn has_external_networks(&self) -> bool {
+        let networks = self
+            .file
+            .get("networks")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flat_map(Map::values);
+        networks.map(|network| &network["external"]).any(|it| *it == true)
     }
 
     /// Returns an error about the dotted path `key`, with the key's file and line.
@@ -169,34 +213,13 @@ impl Compose {
     ///
     /// Fails if a service is invalid or refers to an undefined resource, or if a referenced file cannot be read.
     pub fn stack(&self, name: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
-        let mut stack = self.convert(name, context, self.dialect)?;
-        if self.dialect == Dialect::Swarm {
-            let context = LoadContext {
-                dialect: Some(Dialect::Compose),
-                project_name: Some(name.to_owned()),
-                budget: Budget::default(),
+        let context = &project::context(
+            &self.sources,
+            &LoadContext {
+                dialect: Some(self.dialect),
                 ..context.clone()
-            };
-            // Give both results Swarm's behaviour. `adapt::behaviour` warns about the differences at run time.
-            let other = Self::read(&self.sources, &context, self.interpolate).and_then(|other| {
-                Self { dialect: Dialect::Swarm, ..other }.convert(name, &context, Dialect::Compose)
-            });
-            let warnings = match other {
-                Ok(other) => differences::warnings(&stack, &other),
-                Err(error) => vec![ComposeError {
-                    message: format!("an error with `--dialect compose`: {}", error.message),
-                    ..error
-                }],
-            };
-            stack.warnings.extend(warnings.into_iter().map(|warning| self.locations.locate(warning)));
-        }
-        Ok(stack)
-    }
-
-    /// Builds the requests for files that were read in the dialect `reading`.
-    fn convert(&self, name: &str, context: &LoadContext, reading: Dialect) -> Result<Stack, ComposeError> {
-        let context =
-            &project::context(&self.sources, &LoadContext { dialect: Some(reading), ..context.clone() });
+            },
+        );
         let mut file = self.file.clone();
         let built_images = build::replace_with_images(&mut file, name);
         let (file, mut warnings) = (Value::Object(file), Vec::new());
@@ -205,8 +228,13 @@ impl Compose {
                 let mut project: Project = serde_path_to_error::deserialize(file).map_err(|error| {
                     ComposeError::new(error.path().to_string(), error.inner().to_string())
                 })?;
-                if reading == Dialect::Compose {
+                if self.dialect == Dialect::Compose {
                     adapt::single_host::adapt(&mut project, &mut warnings)?;
+                    adapt::private_ports::apply_internal(
+                        &mut project,
+                        &context.deployed.internal_networks,
+                        &mut warnings,
+                    );
                 }
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
                 let written = self.file.get("services").unwrap_or(&Value::Null);
@@ -216,9 +244,16 @@ impl Compose {
                     adapt::behaviour::warn(&project, written, &mut warnings);
                 }
                 warnings.extend(notices::node_access(&project));
-                Ok(Stack { built_images, client_paths, ..convert::stack(&project, name, context)? })
+                Ok(Stack {
+                    built_images,
+                    client_paths,
+                    ..convert::stack(&project, name, context)?
+                })
             });
         let locate = |error| self.locations.locate(error);
-        Ok(Stack { warnings: warnings.into_iter().map(locate).collect(), ..stack.map_err(locate)? })
+        Ok(Stack {
+            warnings: warnings.into_iter().map(locate).collect(),
+            ..stack.map_err(locate)?
+        })
     }
 }

@@ -21,7 +21,10 @@ pub struct Project {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-#[expect(clippy::struct_excessive_bools, reason = "the fields are the keys of a compose file")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the fields are the keys of a compose file"
+)]
 pub struct Service {
     pub cap_add: Vec<String>,
     pub cap_drop: Vec<String>,
@@ -78,6 +81,7 @@ pub struct Service {
     pub pids_limit: i64,
     pub scale: Option<u64>,
     pub tmpfs: Vec<String>,
+    pub userns_mode: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -260,7 +264,11 @@ impl Mount {
     /// Returns the target as an absolute path. Like `docker compose`, treats a relative target as relative to `/`.
     pub fn absolute_target(&self) -> String {
         let target = &self.target;
-        if target.starts_with('/') { target.clone() } else { format!("/{}", target.trim_start_matches("./")) }
+        if target.starts_with('/') {
+            target.clone()
+        } else {
+            format!("/{}", target.trim_start_matches("./"))
+        }
     }
 }
 

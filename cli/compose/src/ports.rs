@@ -8,7 +8,9 @@ use crate::notation::publish::{self, ShortForm};
 /// Expands a port in Compose's short syntax, such as `8080:80`, into long-syntax mappings.
 pub fn parse_short(text: &str) -> Result<Vec<Value>, ValueError> {
     if text.ends_with("/https") || text.ends_with("/http") {
-        return Err(ValueError::Rule("a route is a label; write `mesh.https: HOST:PORT` under `labels`"));
+        return Err(ValueError::Rule(
+            "a route is a label; write `mesh.https: HOST:PORT` under `labels`",
+        ));
     }
     let ShortForm { address, mut ports } = publish::parse_short(text)?;
     // Sort the ports as strings instead of numbers, to get the same order as the Docker CLI.
@@ -36,8 +38,13 @@ mod tests {
         let expand = |text: &str| {
             let ports = parse_short(text).unwrap();
             let number = |port: &Value, name: &str| port.get(name).and_then(Value::as_u64).unwrap_or(0);
-            let pairs = ports.iter().map(|port| (number(port, "published"), number(port, "target")));
-            (pairs.collect::<Vec<_>>(), ports.iter().filter_map(|port| port.get("host_ip")).count())
+            let pairs = ports
+                .iter()
+                .map(|port| (number(port, "published"), number(port, "target")));
+            (
+                pairs.collect::<Vec<_>>(),
+                ports.iter().filter_map(|port| port.get("host_ip")).count(),
+            )
         };
         assert_eq!(expand("80"), (vec![(0, 80)], 0));
         assert_eq!(expand("8099-8100:99-100"), (vec![(8100, 100), (8099, 99)], 0));

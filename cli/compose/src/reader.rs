@@ -114,7 +114,10 @@ impl Reader<'_> {
                 (_, Dialect::Swarm) => json!({}),
             };
             let names = self.strings(value, path)?.into_iter();
-            return Ok(names.map(|name| (name, options.clone())).collect::<Map<_, _>>().into());
+            return Ok(names
+                .map(|name| (name, options.clone()))
+                .collect::<Map<_, _>>()
+                .into());
         }
         if !value.is_object() && matches!(shape, Shape::Networks) {
             return Err(type_error(path, "list"));
@@ -122,7 +125,10 @@ impl Reader<'_> {
         let mut read = Map::new();
         for (name, value) in fields(value, path)? {
             let path = child(path, name);
-            if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
+            if !name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+            {
                 return Err(value_error(
                     &path,
                     "a name can contain only letters, digits, dots, dashes and underscores",
@@ -144,7 +150,11 @@ impl Reader<'_> {
 
 /// Appends the key `name` to a dotted path.
 pub fn child(path: &str, name: &str) -> String {
-    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+    if path.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{path}.{name}")
+    }
 }
 
 fn value_error(path: &str, reason: impl Into<String>) -> ComposeError {
@@ -157,8 +167,14 @@ fn type_error(path: &str, what: &str) -> ComposeError {
 
 /// Returns the error for the unknown key `name` at `path`. Suggests the most similar of the known `keys`.
 fn unknown(path: &str, name: &str, keys: &Keys) -> ComposeError {
-    let similar = keys.list.iter().map(|key| (strsim::jaro(name, key.name), key.name));
-    match similar.filter(|(score, _)| *score > 0.8).max_by(|one, other| one.0.total_cmp(&other.0)) {
+    let similar = keys
+        .list
+        .iter()
+        .map(|key| (strsim::jaro(name, key.name), key.name));
+    match similar
+        .filter(|(score, _)| *score > 0.8)
+        .max_by(|one, other| one.0.total_cmp(&other.0))
+    {
         Some((_, known)) => value_error(path, format!("unknown key; did you mean `{known}`?")),
         None => value_error(path, "unknown key; remove it, or prefix it with `x-`"),
     }

@@ -27,7 +27,7 @@ pub fn resolve(
             if let Err(error) = set_environment(&key, service, is_version_3, context, warnings) {
                 service.insert(ENV_FILE_ERROR_KEY.to_owned(), error.message.into());
             }
-            set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
+            set_labels(&key, service, context, warnings)?;
         } else if let Some(Value::Object(variables)) = service.get_mut("environment") {
             inherit(variables, false, context).map_err(at(&key))?;
         }
@@ -39,7 +39,11 @@ pub fn resolve(
         }
         resolve_mounts(service, context).map_err(at(&format!("{key}.volumes")))?;
     }
-    if is_swarm { resolve_resources(file, context) } else { Ok(()) }
+    if is_swarm {
+        resolve_resources(file, context)
+    } else {
+        Ok(())
+    }
 }
 
 /// Makes the paths of the files that [`finish`] uses absolute, and expands a leading `~`.
@@ -80,15 +84,25 @@ pub fn finish(
         if let Some(Value::String(message)) = service.remove(ENV_FILE_ERROR_KEY) {
             return Err(ComposeError::new(format!("{key}.env_file"), message));
         }
-        let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
-        for mark in mounts.filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY)).filter(|mark| **mark == true) {
+        let mounts = service
+            .get_mut("volumes")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten();
+        for mark in mounts
+            .filter_map(|mount| mount.get_mut(CLIENT_PATH_KEY))
+            .filter(|mark| **mark == true)
+        {
             *mark = context.path(".").to_string_lossy().into();
         }
         if is_compose {
             set_environment(&key, service, false, context, warnings)?;
             service.remove("env_file");
-            set_labels(service, context).map_err(at(&format!("{key}.label_file")))?;
-            if let Some(check) = service.get_mut("healthcheck").filter(|check| check["disable"] == true) {
+            set_labels(&key, service, context, warnings)?;
+            if let Some(check) = service
+                .get_mut("healthcheck")
+                .filter(|check| check["disable"] == true)
+            {
                 *check = json!({"disable": true});
             }
         }
@@ -105,8 +119,15 @@ fn depend_on_links(file: &mut Fields) {
     let names: std::collections::BTreeSet<_> =
         entries(file, "services").map(|(name, _)| name.clone()).collect();
     for (_, service) in entries(file, "services") {
-        let links = service.get("links").and_then(Value::as_array).cloned().unwrap_or_default();
-        for name in links.iter().filter_map(|link| names.get(link.as_str()?.split(':').next()?)) {
+        let links = service
+            .get("links")
+            .and_then(Value::as_array)
+            .cloned()
+            .unwrap_or_default();
+        for name in links
+            .iter()
+            .filter_map(|link| names.get(link.as_str()?.split(':').next()?))
+        {
             let dependency = &mut service.entry("depends_on").or_insert(Value::Null)[name];
             if dependency.is_null() {
                 *dependency = json!({"condition": "service_started"});
@@ -132,13 +153,16 @@ fn resolve_resources(file: &mut Fields, context: &LoadContext) -> Result<(), Com
     Ok(())
 }
 
-pub fn is_version_3(file: &Fields) -> bool {
+fn is_version_3(file: &Fields) -> bool {
     text(file, "version").starts_with('3')
 }
 
 fn entries<'a>(file: &'a mut Fields, section: &str) -> impl Iterator<Item = (&'a String, &'a mut Fields)> {
     let section = file.get_mut(section).and_then(Value::as_object_mut);
-    section.into_iter().flatten().filter_map(|(name, entry)| Some((name, entry.as_object_mut()?)))
+    section
+        .into_iter()
+        .flatten()
+        .filter_map(|(name, entry)| Some((name, entry.as_object_mut()?)))
 }
 
 fn text<'a>(fields: &'a Fields, name: &str) -> &'a str {
@@ -148,8 +172,15 @@ fn text<'a>(fields: &'a Fields, name: &str) -> &'a str {
 /// Makes the sources of bind mounts absolute and expands a leading `~`. Windows paths are left unchanged. Fails if a
 /// bind mount has no source.
 fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
-    let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
-    for mount in mounts.filter_map(Value::as_object_mut).filter(|mount| text(mount, "type") == "bind") {
+    let mounts = service
+        .get_mut("volumes")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
+    for mount in mounts
+        .filter_map(Value::as_object_mut)
+        .filter(|mount| text(mount, "type") == "bind")
+    {
         let source = text(mount, "source");
         if source.is_empty() {
             return Err(ComposeError::invalid("a bind mount needs a source"));
@@ -161,7 +192,9 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Com
             let path = context.path(&source);
             if !source.starts_with('/') {
                 // A directory with mount propagation stays a bind mount. `stack config` omits the mark `false`.
-                let propagates = mount.get("bind").is_some_and(|bind| bind["propagation"].is_string());
+                let propagates = mount
+                    .get("bind")
+                    .is_some_and(|bind| bind["propagation"].is_string());
                 let is_replaced = !propagates || (context.stat)(&path).is_some();
                 mount.insert(CLIENT_PATH_KEY.to_owned(), is_replaced.into());
             }
@@ -172,11 +205,24 @@ fn resolve_mounts(service: &mut Fields, context: &LoadContext) -> Result<(), Com
 }
 
 fn check_external_volume(volume: &Fields) -> Result<(), ComposeError> {
-    let conflict = ["driver", "driver_opts", "labels"].into_iter().find(|key| volume.contains_key(*key));
+    // The mounts carry mesh's own labels, so those also apply to an existing volume.
+    let labels = volume
+        .get("labels")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flat_map(Map::keys);
+    let foreign = labels
+        .filter(|key| !key.starts_with(mesh_api::label::PREFIX))
+        .map(|_| "labels");
+    let conflict = ["driver", "driver_opts"]
+        .into_iter()
+        .filter(|key| volume.contains_key(*key))
+        .chain(foreign)
+        .next();
     match conflict.filter(|_| volume.contains_key("external")) {
-        Some(key) => {
-            Err(ComposeError::invalid(format!("`external` and `{key}` conflict; use only one of them")))
-        }
+        Some(key) => Err(ComposeError::invalid(format!(
+            "`external` and `{key}` conflict; use only one of them"
+        ))),
         None => Ok(()),
     }
 }
@@ -186,20 +232,27 @@ fn check_external_volume(volume: &Fields) -> Result<(), ComposeError> {
 ///
 /// Fails if the entry has both `name` and `external.name`.
 fn set_external_name(name: &str, entry: &mut Fields) -> Result<(), ComposeError> {
-    let Some(external) = entry.get_mut("external") else { return Ok(()) };
+    let Some(external) = entry.get_mut("external") else {
+        return Ok(());
+    };
     let old = external.get("name").and_then(Value::as_str).map(str::to_owned);
     *external = true.into();
     if old.is_some() && entry.contains_key("name") {
-        return Err(ComposeError::invalid("`external.name` and `name` conflict; use only `name`"));
+        return Err(ComposeError::invalid(
+            "`external.name` and `name` conflict; use only `name`",
+        ));
     }
-    entry.entry("name").or_insert_with(|| old.unwrap_or_else(|| name.to_owned()).into());
+    entry
+        .entry("name")
+        .or_insert_with(|| old.unwrap_or_else(|| name.to_owned()).into());
     Ok(())
 }
 
 /// Makes the `file` path of a secret or config absolute. Fails unless the entry has exactly one source of data.
 fn resolve_file(entry: &mut Fields, context: &LoadContext) -> Result<(), ComposeError> {
-    let sources =
-        ["file", "environment", "content", "driver"].into_iter().filter(|key| entry.contains_key(*key));
+    let sources = ["file", "environment", "content", "driver"]
+        .into_iter()
+        .filter(|key| entry.contains_key(*key));
     match sources.collect::<Vec<_>>().as_slice() {
         ["file"] => entry["file"] = context.path(text(entry, "file")).to_string_lossy().into(),
         [_] => {}

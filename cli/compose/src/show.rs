@@ -33,7 +33,11 @@ fn mapping(keys: &Keys, fields: &Map<String, Value>) -> Node {
     let is_known = |name: &str| keys.list.iter().any(|key| key.name == name);
     let others = sorted(fields).filter(|(name, _)| !is_known(name));
     let others = others.filter(|(name, value)| *name != crate::adapt::CLIENT_PATH_KEY || **value != false);
-    Node::Mapping(known.chain(others.map(|(name, value)| (name.clone(), any(value)))).collect())
+    Node::Mapping(
+        known
+            .chain(others.map(|(name, value)| (name.clone(), any(value))))
+            .collect(),
+    )
 }
 
 fn node(shape: &Shape, value: &Value) -> Node {
@@ -55,8 +59,10 @@ fn node(shape: &Shape, value: &Value) -> Node {
         }
         (_, Some(keys), Value::Object(fields)) => mapping(keys, fields),
         (_, Some(keys), Value::Array(items)) => {
-            let item =
-                |item: &Value| item.as_object().map_or_else(|| any(item), |fields| mapping(keys, fields));
+            let item = |item: &Value| {
+                item.as_object()
+                    .map_or_else(|| any(item), |fields| mapping(keys, fields))
+            };
             Node::List(items.iter().map(item).collect())
         }
         (_, _, value) => any(value),
@@ -66,9 +72,11 @@ fn node(shape: &Shape, value: &Value) -> Node {
 fn any(value: &Value) -> Node {
     match value {
         Value::Array(items) => Node::List(items.iter().map(any).collect()),
-        Value::Object(fields) => {
-            Node::Mapping(sorted(fields).map(|(name, value)| (name.clone(), any(value))).collect())
-        }
+        Value::Object(fields) => Node::Mapping(
+            sorted(fields)
+                .map(|(name, value)| (name.clone(), any(value)))
+                .collect(),
+        ),
         scalar => Node::Scalar(scalar.clone()),
     }
 }

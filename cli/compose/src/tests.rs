@@ -7,19 +7,27 @@ mod client_paths;
 mod dialects;
 mod generated;
 mod hostile;
+mod privacy;
 mod specification;
 
 use std::io;
 
 use super::*;
 
-/// A file that gives a project Swarm's meaning.
+/// A file for which [`read`] selects the dialect `swarm`.
 const VERSION_3: &str = "version: '3'";
 
 fn context() -> LoadContext {
-    let variables = [("SET", "set"), ("NUMBER", "7"), ("EMPTY", ""), ("HOME", "/home/me")];
+    let variables = [
+        ("SET", "set"),
+        ("NUMBER", "7"),
+        ("EMPTY", ""),
+        ("HOME", "/home/me"),
+    ];
     LoadContext {
-        variables: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        variables: variables
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
         base_dir: "/stack".into(),
         read: |path| match path.to_str() {
             Some("/stack/a.env") => Ok(b"\xef\xbb\xbfA=1\n # no\nSET\nNOPE\nEMPTY=\nB=x=y \n".to_vec()),
@@ -37,7 +45,11 @@ fn context() -> LoadContext {
             let size = (context().read)(path).ok()?.len() as u64;
             Some(FileInfo {
                 size,
-                mode: if path.ends_with("private.key") { 0o600 } else { 0o644 },
+                mode: if path.ends_with("private.key") {
+                    0o600
+                } else {
+                    0o644
+                },
                 uid: 5,
                 gid: 6,
             })
@@ -51,7 +63,7 @@ fn context() -> LoadContext {
 }
 
 /// Loads Compose files from strings. A string of the form `@KEYS` expands to a file with one service, `web`. That
-/// service has the YAML keys `KEYS` and an `image` key.
+/// service has the YAML keys `KEYS` and an `image` key. Files of version 3 are read with `--dialect swarm`.
 fn read(files: &[&str]) -> Result<Compose, ComposeError> {
     let whole = |text: &&str| match text.strip_prefix('@') {
         Some(service) => {
@@ -60,8 +72,13 @@ fn read(files: &[&str]) -> Result<Compose, ComposeError> {
         }
         None => (*text).to_owned(),
     };
-    let source = |text| SourceFile { name: "c.yml".to_owned(), text: whole(text) };
-    Compose::read(&files.iter().map(source).collect::<Vec<_>>(), &context(), true)
+    let source = |text| SourceFile {
+        name: "c.yml".to_owned(),
+        text: whole(text),
+    };
+    let files: Vec<_> = files.iter().map(source).collect();
+    let dialect = project::declares_version_3(&files, &context()).then_some(Dialect::Swarm);
+    Compose::read(&files, &LoadContext { dialect, ..context() }, true)
 }
 
 fn error_message(text: &str) -> String {
@@ -81,9 +98,12 @@ fn merged(files: &[&str]) -> String {
 
 /// Checks that each file is rejected with an error that starts with `c.yml:` and the given text.
 fn assert_errors(cases: &[(&str, &str)]) {
-    let errors = cases.iter().map(|(text, start)| (text, start, error_message(text)));
-    let wrong: Vec<_> =
-        errors.filter(|(_, start, error)| !error.starts_with(&format!("c.yml:{start}"))).collect();
+    let errors = cases
+        .iter()
+        .map(|(text, start)| (text, start, error_message(text)));
+    let wrong: Vec<_> = errors
+        .filter(|(_, start, error)| !error.starts_with(&format!("c.yml:{start}")))
+        .collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -91,9 +111,15 @@ fn assert_errors(cases: &[(&str, &str)]) {
 fn schema_errors_give_file_line_and_key() {
     assert_errors(&[
         ("@foo: 1", "4: services.web.foo: unknown key; remove it"),
-        ("@enviroment: {}", "4: services.web.enviroment: unknown key; did you mean `environment`?"),
+        (
+            "@enviroment: {}",
+            "4: services.web.enviroment: unknown key; did you mean `environment`?",
+        ),
         ("foo: 1", "1: foo: unknown key"),
-        ("services: {\"a b\": {image: a}}", "1: services.a b: a name can contain only"),
+        (
+            "services: {\"a b\": {image: a}}",
+            "1: services.a b: a name can contain only",
+        ),
         ("networks: {a: {foo: 1}}", "1: networks.a.foo: unknown key"),
         ("services: 5", "1: services: must be a mapping"),
         ("services: {web: 5}", "1: services.web: must be a mapping"),
@@ -102,10 +128,19 @@ fn schema_errors_give_file_line_and_key() {
         ("a: 1\na: 2", "2: mapping key \"a\" already defined at line 1"),
         ("@ports: 80", "4: services.web.ports: must be a list"),
         ("@ports: [{foo: 1}]", "4: services.web.ports.0.foo: unknown key"),
-        ("@ports:\n- 80\n- a", "6: services.web.ports.1: invalid port \"a\""),
+        (
+            "@ports:\n- 80\n- a",
+            "6: services.web.ports.1: invalid port \"a\"",
+        ),
         ("@command: {a: 1}", "4: services.web.command: must be a string"),
-        ("@environment: {a: []}", "4: services.web.environment.a: must be a string"),
-        ("@deploy: {replicas: x}", "4: services.web.deploy.replicas: must be a whole number, not \"x\""),
+        (
+            "@environment: {a: []}",
+            "4: services.web.environment.a: must be a string",
+        ),
+        (
+            "@deploy: {replicas: x}",
+            "4: services.web.deploy.replicas: must be a whole number, not \"x\"",
+        ),
         (
             "@deploy: {update_config: {delay: 5}}",
             "4: services.web.deploy.update_config.delay: must be a duration",
@@ -114,17 +149,35 @@ fn schema_errors_give_file_line_and_key() {
             "@deploy: {update_config: {order: x}}",
             "4: services.web.deploy.update_config.order: must be one of",
         ),
-        ("@volumes: [{source: a}]", "4: services.web.volumes.0: type is required"),
-        ("@volumes: ['aa:/b:']", "4: services.web.volumes.0: invalid spec: aa:/b:: empty section"),
+        (
+            "@volumes: [{source: a}]",
+            "4: services.web.volumes.0: type is required",
+        ),
+        (
+            "@volumes: ['aa:/b:']",
+            "4: services.web.volumes.0: invalid spec: aa:/b:: empty section",
+        ),
         (
             "@volumes: ['/a:/b:r0']",
             "4: services.web.volumes.0: invalid spec: /a:/b:r0: unknown option \"r0\"",
         ),
-        ("@extra_hosts: [db]", "4: services.web.extra_hosts.0: expected HOST:IP"),
+        (
+            "@extra_hosts: [db]",
+            "4: services.web.extra_hosts.0: expected HOST:IP",
+        ),
         ("@networks: 5", "4: services.web.networks: must be a list"),
-        ("@ulimits: {nofile: {soft: 1}}", "4: services.web.ulimits.nofile: hard is required"),
-        ("@tty: ${SET}", "4: services.web.tty: must be a boolean, not \"set\""),
-        ("@hostname: a ${", "4: services.web.hostname: invalid interpolation format"),
+        (
+            "@ulimits: {nofile: {soft: 1}}",
+            "4: services.web.ulimits.nofile: hard is required",
+        ),
+        (
+            "@tty: ${SET}",
+            "4: services.web.tty: must be a boolean, not \"set\"",
+        ),
+        (
+            "@hostname: a ${",
+            "4: services.web.hostname: invalid interpolation format",
+        ),
         (
             "@hostname: ${NOPE:?say it}",
             "4: services.web.hostname: required variable NOPE is missing a value: say it",
@@ -138,16 +191,34 @@ fn conflicting_options_and_undefined_references_are_rejected() {
         ("services: {web: {}}", "1: services.web.image: no image specified"),
         ("@secrets: [a]", "4: services.web.secrets: undefined secret \"a\""),
         ("@configs: [a]", "4: services.web.configs: undefined config \"a\""),
-        ("@networks: [a]", "4: services.web.networks: undefined network \"a\""),
-        ("@volumes: ['data:/data']", "4: services.web.volumes: undefined volume \"data\""),
-        ("@volumes: [{type: bind, target: /a}]", "4: services.web.volumes: a bind mount needs a source"),
-        ("@volumes: [{type: tmpfs, target: /a, volume: {}}]", "4: services.web.volumes: volume options are"),
+        (
+            "@networks: [a]",
+            "4: services.web.networks: undefined network \"a\"",
+        ),
+        (
+            "@volumes: ['data:/data']",
+            "4: services.web.volumes: undefined volume \"data\"",
+        ),
+        (
+            "@volumes: [{type: bind, target: /a}]",
+            "4: services.web.volumes: a bind mount needs a source",
+        ),
+        (
+            "@volumes: [{type: tmpfs, target: /a, volume: {}}]",
+            "4: services.web.volumes: volume options are",
+        ),
         (
             "@deploy: {mode: global, replicas: 2}",
             "4: services.web.deploy.mode: replicas can only be used with",
         ),
-        ("@deploy: {replicas: -1}", "4: services.web.deploy.replicas: invalid value: integer `-1`"),
-        ("@deploy: {mode: x}", "4: services.web.deploy.mode: unknown mode \"x\""),
+        (
+            "@deploy: {replicas: -1}",
+            "4: services.web.deploy.replicas: invalid value: integer `-1`",
+        ),
+        (
+            "@deploy: {mode: x}",
+            "4: services.web.deploy.mode: unknown mode \"x\"",
+        ),
         (
             "@network_mode: host\nnetworks: [default]",
             "5: services.web.networks: network_mode: host cannot be",
@@ -156,13 +227,22 @@ fn conflicting_options_and_undefined_references_are_rejected() {
             "@security_opt: [apparmor]",
             "4: services.web.security_opt: security option \"apparmor\" needs a value",
         ),
-        ("@restart: x", "4: services.web.restart: unknown restart policy \"x\""),
-        ("@pull_policy: x", "4: services.web.pull_policy: unknown pull policy \"x\""),
+        (
+            "@restart: x",
+            "4: services.web.restart: unknown restart policy \"x\"",
+        ),
+        (
+            "@pull_policy: x",
+            "4: services.web.pull_policy: unknown pull policy \"x\"",
+        ),
         (
             "version: '3'\nservices: {web: {image: a, healthcheck: {test: a, disable: true}}}",
             "2: services.web.healthcheck: test and disable can't be set",
         ),
-        ("@env_file: nope.env", "4: services.web.env_file: cannot read /stack/nope.env: entity not found"),
+        (
+            "@env_file: nope.env",
+            "4: services.web.env_file: cannot read /stack/nope.env: entity not found",
+        ),
         (
             "@env_file: bad.env",
             "4: services.web.env_file: cannot read /stack/bad.env: line 1: expected KEY=value",
@@ -172,24 +252,43 @@ fn conflicting_options_and_undefined_references_are_rejected() {
             "4: services.web.scale: conflicts with the value under `deploy`",
         ),
         ("@extends: b", "4: services.web.extends: undefined service \"b\""),
-        ("@extends: web", "4: services.web.extends: the services extend each other in a cycle"),
+        (
+            "@extends: web",
+            "4: services.web.extends: the services extend each other in a cycle",
+        ),
         ("@links: [b]", "4: services.web.links.0: undefined service \"b\""),
-        ("@depends_on: [b]", "4: services.web.depends_on.b: undefined service"),
+        (
+            "@depends_on: [b]",
+            "4: services.web.depends_on.b: undefined service",
+        ),
         (
             "services: {a: {depends_on: [b]}, b: {depends_on: [c]},\n c: {depends_on: [b]}}",
             "2: services.c.depends_on.b: dependency cycle: b -> c -> b",
         ),
-        ("secrets: {a: {file: nope}}", "1: secrets.a: cannot read /stack/nope: entity not found"),
-        ("secrets: {a: {environment: NOPE}}", "1: secrets.a: variable NOPE is not set"),
-        ("volumes: {a: {external: true, driver: b}}", "1: volumes.a: `external` and `driver` conflict"),
+        (
+            "secrets: {a: {file: nope}}",
+            "1: secrets.a: cannot read /stack/nope: entity not found",
+        ),
+        (
+            "secrets: {a: {environment: NOPE}}",
+            "1: secrets.a: variable NOPE is not set",
+        ),
+        (
+            "volumes: {a: {external: true, driver: b}}",
+            "1: volumes.a: `external` and `driver` conflict",
+        ),
         (
             "networks: {a: {external: {name: b}, name: c}}",
             "1: networks.a: `external.name` and `name` conflict",
         ),
-        ("secrets: {a: {driver: b, file: c}}", "1: secrets.a: `file` and `driver` conflict"),
+        (
+            "secrets: {a: {driver: b, file: c}}",
+            "1: secrets.a: `file` and `driver` conflict",
+        ),
     ]);
     assert!(
-        error_message("include: [loop.yml]").ends_with("include.0: the files include each other in a cycle")
+        error_message("include: [loop.yml]")
+            .ends_with("include.0: the files include each other in a cycle, or more than 16 levels deep")
     );
     assert!(
         error_message("version: '3'\ninclude: [sub/db.yml]\nservices: {db: {}}")
@@ -200,13 +299,34 @@ fn conflicting_options_and_undefined_references_are_rejected() {
 #[test]
 fn unsupported_key_errors_suggest_an_alternative() {
     assert_errors(&[
-        ("@network_mode: service:vpn", "4: services.web.network_mode: not supported: tasks cannot share"),
-        ("@network_mode: none", "4: services.web.network_mode: not supported: attach the service only"),
-        ("@runtime: nvidia", "4: services.web.runtime: not supported: tasks use the runtime of their node"),
-        ("@volumes_from: [a]", "4: services.web.volumes_from: not supported: define a top-level volume"),
-        ("@ports: ['192.0.2.1:80:80']", "4: services.web.ports: host address 192.0.2.1 is not supported"),
-        ("@ports: ['127.0.0.1::80']", "4: services.web.ports: container port 80 needs a host port"),
-        ("networks: {a: {driver: macvlan}}", "1: networks.a.driver: not supported: use `driver: overlay`"),
+        (
+            "@network_mode: service:vpn",
+            "4: services.web.network_mode: not supported: tasks cannot share",
+        ),
+        (
+            "@network_mode: none",
+            "4: services.web.network_mode: not supported: attach the service only",
+        ),
+        (
+            "@runtime: nvidia",
+            "4: services.web.runtime: not supported: tasks use the runtime of their node",
+        ),
+        (
+            "@volumes_from: [a]",
+            "4: services.web.volumes_from: not supported: define a top-level volume",
+        ),
+        (
+            "@ports: ['192.0.2.1:80:80']",
+            "4: services.web.ports: host address 192.0.2.1 is not supported",
+        ),
+        (
+            "@ports: ['127.0.0.1::80']",
+            "4: services.web.ports: container port 80 is published only on 127.0.0.1, so it needs a host port",
+        ),
+        (
+            "networks: {a: {driver: macvlan}}",
+            "1: networks.a.driver: not supported: use `driver: overlay`",
+        ),
     ]);
 }
 
@@ -221,7 +341,10 @@ fn environment_variables_and_paths_are_resolved() {
         "deploy:\n  replicas: 7\ntty: true\n"
     );
     let mounts = merged(&["@volumes: ['./a/../b:/b', '~/c:/c', '../d:/d']"]);
-    let sources: Vec<_> = mounts.lines().filter_map(|line| line.trim().strip_prefix("source: ")).collect();
+    let sources: Vec<_> = mounts
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("source: "))
+        .collect();
     assert_eq!(sources, ["/stack/b", "/home/me/c", "/d"]);
 }
 
@@ -235,7 +358,9 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
     let stack = compose.stack("shop", &context()).unwrap();
     let warnings = compose.warnings.iter().chain(&stack.warnings);
     assert_eq!(
-        warnings.map(|it| (it.location.as_ref().unwrap().1, it.key.as_str())).collect::<Vec<_>>(),
+        warnings
+            .map(|it| (it.location.as_ref().unwrap().1, it.key.as_str()))
+            .collect::<Vec<_>>(),
         [
             (5, "services.web.user"),
             (6, "services.web.networks.a.ipv4_address"),
@@ -243,7 +368,10 @@ fn ignored_keys_and_unset_variables_produce_warnings() {
             (4, "services.web.platform"),
         ]
     );
-    assert_eq!((stack.external_networks, stack.networks.len()), (vec!["b".to_owned()], 0));
+    assert_eq!(
+        (stack.external_networks, stack.networks.len()),
+        (vec!["b".to_owned()], 0)
+    );
 }
 
 /// The expected results follow the Docker CLI's merge rules, as recorded in the golden files of
@@ -265,7 +393,10 @@ fn merging_compose_files_keeps_values_that_are_only_in_base_file() {
     let ports = merged(&["@ports: ['53:53', '53:53/udp', 90, 91]", "@user: me"]);
     assert_eq!(ports.matches("target:").count(), 4, "{ports}");
     assert_eq!(
-        merged(&["@networks: {a: {aliases: [x]}}", "@networks: {a: {ipv4_address: 192.0.2.1}}"]),
+        merged(&[
+            "@networks: {a: {aliases: [x]}}",
+            "@networks: {a: {ipv4_address: 192.0.2.1}}"
+        ]),
         "networks:\n  a:\n    aliases:\n      - x\n    ipv4_address: 192.0.2.1\n"
     );
     assert_eq!(
@@ -290,7 +421,14 @@ fn privilege_and_device_options_are_converted_to_container_labels() {
     let stack = compose.stack("shop", &context()).unwrap();
     let notice = "has access to its node through: privileged, the host network, device /dev/fuse, \
                   device /dev/sda:/dev/xvda:r, seccomp=seccomp.json, label:disable";
-    assert_eq!(stack.warnings.iter().map(|it| it.message.as_str()).collect::<Vec<_>>(), [notice]);
+    assert_eq!(
+        stack
+            .warnings
+            .iter()
+            .map(|it| it.message.as_str())
+            .collect::<Vec<_>>(),
+        [notice]
+    );
     assert_eq!((stack.networks.len(), stack.external_networks.len()), (0, 0));
     let task = serde_json::to_value(&stack.services[0].task_template).unwrap();
     assert_eq!(task["Networks"], serde_json::json!([{"Target": "host"}]));
@@ -316,6 +454,12 @@ fn dates_and_volume_subpaths_are_converted_as_in_docker_28() {
                 volumes: [{type: volume, source: data, target: /data, volume: {subpath: sub}}]}}";
     let stack = read(&[file]).unwrap().stack("shop", &context()).unwrap();
     let task = serde_json::to_value(&stack.services[0].task_template).unwrap();
-    assert_eq!(task["ContainerSpec"]["Env"][0], "DAY=2026-01-02 00:00:00 +0000 UTC");
-    assert_eq!(task["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Subpath"], "sub");
+    assert_eq!(
+        task["ContainerSpec"]["Env"][0],
+        "DAY=2026-01-02 00:00:00 +0000 UTC"
+    );
+    assert_eq!(
+        task["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Subpath"],
+        "sub"
+    );
 }

@@ -20,7 +20,11 @@ pub fn check(
             return Err(ComposeError::new(path, format!("not supported: {hint}")));
         }
         (Shape::Mapping(keys), _, Value::Object(fields)) => {
-            for (key, value) in keys.list.iter().filter_map(|key| Some((key, fields.get(key.name)?))) {
+            for (key, value) in keys
+                .list
+                .iter()
+                .filter_map(|key| Some((key, fields.get(key.name)?)))
+            {
                 check(&key.shape, value, &child(path, key.name), warnings)?;
             }
         }
@@ -31,7 +35,12 @@ pub fn check(
         }
         (_, Some(keys), Value::Array(items)) => {
             for (at, item) in items.iter().enumerate() {
-                check(&Shape::Mapping(keys), item, &child(path, &at.to_string()), warnings)?;
+                check(
+                    &Shape::Mapping(keys),
+                    item,
+                    &child(path, &at.to_string()),
+                    warnings,
+                )?;
             }
         }
         _ => {}

@@ -9,9 +9,11 @@ pub type Variables = BTreeMap<String, String>;
 /// An error from variable interpolation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// A `${...}` expression is malformed or nested too deeply.
+    /// A `${...}` expression is malformed.
     #[error("invalid interpolation format; write $$ for a literal dollar sign")]
     Syntax,
+    #[error("variables are nested more than {MAX_DEPTH} levels deep")]
+    TooDeep,
     #[error(
         "the variables expand to more than {} MiB; check for variables that repeat each other",
         EXPANDED_BYTES_MAX >> 20
@@ -67,7 +69,7 @@ fn split_expression(text: &str) -> Result<(&str, &str), TemplateError> {
     let mut depth = 0;
     for (at, letter) in text.char_indices() {
         match letter {
-            '{' if depth == MAX_DEPTH => break,
+            '{' if depth == MAX_DEPTH => return Err(TemplateError::TooDeep),
             '{' => depth += 1,
             '}' if at == 0 => break,
             '}' if depth == 0 => return Ok((&text[..at], &text[at + 1..])),
@@ -98,9 +100,10 @@ fn evaluate(
         (Some(("-" | "?", _)), Some(value)) => Ok(value),
         (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => substitute(text, variables, unset),
         (Some(("+", _)), None) => Ok(String::new()),
-        (Some(("?", message)), None) => {
-            Err(TemplateError::Missing { name: name.to_owned(), message: message.to_owned() })
-        }
+        (Some(("?", message)), None) => Err(TemplateError::Missing {
+            name: name.to_owned(),
+            message: message.to_owned(),
+        }),
         _ => Err(TemplateError::Syntax),
     }
 }
@@ -132,7 +135,10 @@ mod tests {
             ("$SET ${SET}x $SET$SET", "set setx setset"),
             ("$$SET $${SET}", "$SET ${SET}"),
             ("<$UNSET><${UNSET}>", "<><>"),
-            ("${UNSET-d} ${UNSET:-d} ${EMPTY-d} ${EMPTY:-d} ${SET:-d}", "d d  d set"),
+            (
+                "${UNSET-d} ${UNSET:-d} ${EMPTY-d} ${EMPTY:-d} ${SET:-d}",
+                "d d  d set",
+            ),
             ("${UNSET:-a:-b} ${UNSET-x:?y} ${UNSET:-}", "a:-b x:?y "),
             ("${SET:?e} ${EMPTY?e}", "set "),
             ("${UNSET:-${EMPTY:-${SET}}}", "set"),
@@ -152,9 +158,15 @@ mod tests {
             assert_eq!(filled(text), Err(TemplateError::Syntax), "{text}");
         }
         let missing = |name: &str, message: &str| {
-            Err(TemplateError::Missing { name: name.to_owned(), message: message.to_owned() })
+            Err(TemplateError::Missing {
+                name: name.to_owned(),
+                message: message.to_owned(),
+            })
         };
-        assert_eq!(filled("${UNSET:?must be non-empty}"), missing("UNSET", "must be non-empty"));
+        assert_eq!(
+            filled("${UNSET:?must be non-empty}"),
+            missing("UNSET", "must be non-empty")
+        );
         assert_eq!(filled("${EMPTY:?}"), missing("EMPTY", ""));
         assert_eq!(filled("${UNSET?x}"), missing("UNSET", "x"));
     }

@@ -11,7 +11,11 @@ const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rs
 /// part is empty, there are more than three parts, or an option is unknown.
 pub fn parse_short(text: &str) -> Result<Value, ComposeError> {
     let invalid = |reason: &str| ComposeError::invalid(format!("invalid spec: {text}: {reason}"));
-    let parts = if text.len() > 2 { split(text) } else { vec![text.to_owned()] };
+    let parts = if text.len() > 2 {
+        split(text)
+    } else {
+        vec![text.to_owned()]
+    };
     if parts.iter().any(String::is_empty) {
         return Err(invalid("empty section between colons"));
     }
@@ -79,7 +83,10 @@ mod tests {
         for (text, mount) in [
             ("/", json!({"type": "volume", "target": "/"})),
             ("/cache", json!({"type": "volume", "target": "/cache"})),
-            ("data:/data", json!({"type": "volume", "source": "data", "target": "/data"})),
+            (
+                "data:/data",
+                json!({"type": "volume", "source": "data", "target": "/data"}),
+            ),
             (
                 "data:/data:ro,nocopy,z",
                 json!({"type": "volume", "source": "data", "target": "/data", "read_only": true,
@@ -93,14 +100,20 @@ mod tests {
                 "~/a:/a",
                 json!({"type": "bind", "source": "~/a", "target": "/a", "bind": {"create_host_path": true}}),
             ),
-            (r"C:\a:/a", json!({"type": "bind", "source": r"C:\a", "target": "/a"})),
+            (
+                r"C:\a:/a",
+                json!({"type": "bind", "source": r"C:\a", "target": "/a"}),
+            ),
         ] {
             assert_eq!(parse_short(text), Ok(mount), "{text}");
         }
         for (text, reason) in [
             ("", "invalid spec: : empty section between colons"),
             (":/b", "invalid spec: :/b: empty section between colons"),
-            ("data:/data:", "invalid spec: data:/data:: empty section between colons"),
+            (
+                "data:/data:",
+                "invalid spec: data:/data:: empty section between colons",
+            ),
             ("aa:/b:ro:x", "invalid spec: aa:/b:ro:x: too many colons"),
         ] {
             assert_eq!(parse_short(text), Err(ComposeError::invalid(reason)));
@@ -110,7 +123,10 @@ mod tests {
     #[test]
     fn volume_name_can_be_one_letter() {
         for text in ["d:/data", "d:/data:rw"] {
-            assert_eq!(parse_short(text), Ok(json!({"type": "volume", "source": "d", "target": "/data"})));
+            assert_eq!(
+                parse_short(text),
+                Ok(json!({"type": "volume", "source": "d", "target": "/data"}))
+            );
         }
     }
 }

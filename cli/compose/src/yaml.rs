@@ -8,6 +8,6 @@ mod scalar;
 mod write;
 
 pub use self::key_order::key_order;
-pub use self::read::{Document, parse};
+pub use self::read::{Document, cost, parse};
 pub use self::scalar::number_text;
 pub use self::write::{Node, write};

@@ -5,6 +5,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use procfs::process::MountInfo;
+
 use crate::error::LabError;
 
 /// Returns the mount points of all cgroup hierarchies, with cgroup v2 before v1.
@@ -16,11 +18,10 @@ fn hierarchies() -> Vec<PathBuf> {
 }
 
 fn hierarchy(line: &str) -> Option<(bool, PathBuf)> {
-    let (mount, source) = line.split_once(" - ")?;
-    let point = PathBuf::from(mount.split(' ').nth(4)?);
-    match source.split(' ').next()? {
-        "cgroup2" => Some((false, point)),
-        "cgroup" => Some((true, point)),
+    let mount = MountInfo::from_line(line).ok()?;
+    match mount.fs_type.as_str() {
+        "cgroup2" => Some((false, mount.mount_point)),
+        "cgroup" => Some((true, mount.mount_point)),
         _ => None,
     }
 }
@@ -29,7 +30,10 @@ fn unified_root() -> Result<PathBuf, LabError> {
     hierarchies()
         .into_iter()
         .find(|root| root.join("cgroup.procs").exists() && root.join("cgroup.controllers").exists())
-        .ok_or(LabError::Unsupported { fault: "a lab", needs: "a mounted cgroup v2 hierarchy" })
+        .ok_or(LabError::Unsupported {
+            fault: "a lab",
+            needs: "a mounted cgroup v2 hierarchy",
+        })
 }
 
 /// Creates the cgroup at `path`, relative to the root of the v2 hierarchy, and returns its directory. Fails if cgroup
@@ -97,7 +101,10 @@ fn wait_empty(dir: &Path) -> Result<(), LabError> {
         let mut wait = [PollFd::new(events.as_fd(), PollFlags::POLLPRI)];
         poll(&mut wait, PollTimeout::from(100u8)).map_err(LabError::system("wait for processes to exit"))?;
     }
-    Err(LabError::Leftovers(vec![format!("{}: processes are still running after SIGKILL", dir.display())]))
+    Err(LabError::Leftovers(vec![format!(
+        "{}: processes are still running after SIGKILL",
+        dir.display()
+    )]))
 }
 
 /// Freezes or thaws every process in the cgroup at `path` and its descendants.
@@ -123,7 +130,10 @@ pub fn remove(path: &Path) -> Vec<String> {
 
 fn remove_tree(dir: &Path, leftovers: &mut Vec<String>) {
     let Ok(entries) = fs::read_dir(dir) else { return };
-    for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+    for entry in entries
+        .flatten()
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+    {
         remove_tree(&entry.path(), leftovers);
     }
     // Ignore `NotFound`, because the Docker Engine may remove its containers' cgroups concurrently.
@@ -131,7 +141,11 @@ fn remove_tree(dir: &Path, leftovers: &mut Vec<String>) {
         && error.kind() != io::ErrorKind::NotFound
     {
         let busy = fs::read_to_string(dir.join("cgroup.events")).is_ok_and(|text| populated(&text));
-        let hint = if busy { " (the cgroup still has processes)" } else { "" };
+        let hint = if busy {
+            " (the cgroup still has processes)"
+        } else {
+            ""
+        };
         leftovers.push(format!("{}: {error}{hint}", dir.display()));
     }
 }

@@ -223,13 +223,19 @@ fn parse_site(text: &str) -> Result<(NodeName, SiteKind), String> {
 /// Parses a positive integer that is followed by `unit`.
 fn parse_quantity(text: &str, unit: &str) -> Result<u16, String> {
     let number = text.strip_suffix(unit).and_then(|number| number.parse().ok());
-    number.filter(|number| *number > 0).ok_or_else(|| format!("expected a value from 1{unit} to 65535{unit}"))
+    number
+        .filter(|number| *number > 0)
+        .ok_or_else(|| format!("expected a value from 1{unit} to 65535{unit}"))
 }
 
 /// Parses a percentage such as `5%` or `0.5%` and returns it in per mille. Fails outside the range 0.1% to 100%.
 fn parse_permille(text: &str) -> Result<u32, String> {
     let refused = || format!("invalid percentage {text:?}: expected a value from 0.1% to 100%");
-    let percent: f64 = text.strip_suffix('%').unwrap_or(text).parse().map_err(|_| refused())?;
+    let percent: f64 = text
+        .strip_suffix('%')
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| refused())?;
     if !(0.1..=100.0).contains(&percent) {
         return Err(refused());
     }
@@ -282,10 +288,16 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
     if !nix::unistd::geteuid().is_root() {
         return Err(LabError::NotRoot);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-        LabError::Step { step: "cannot start the async runtime".to_owned(), message: error.to_string() }
-    })?;
-    let layout = Layout { name: args.name.unwrap_or(default) };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| LabError::Step {
+            step: "cannot start the async runtime".to_owned(),
+            message: error.to_string(),
+        })?;
+    let layout = Layout {
+        name: args.name.unwrap_or(default),
+    };
     match args.verb {
         Verb::Exec { machine, command } => return exec::run(&layout, machine, &command),
         Verb::Up(up) => runtime.block_on(bring_up(&layout, up, output))?,
@@ -295,8 +307,10 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
         }
         Verb::Status { format } => status(&layout, format, output)?,
         Verb::Down => {
-            output
-                .progress(&format!("removing lab {} (this can take a while with large images)", layout.name));
+            output.progress(&format!(
+                "removing lab {} (this can take a while with large images)",
+                layout.name
+            ));
             down::run(&layout)?;
         }
         Verb::Fault(verb) => runtime.block_on(apply_fault(&layout, verb, output))?,
@@ -307,18 +321,26 @@ pub fn run(args: LabArgs, default: LabName, output: &mut dyn Output) -> Result<u
 
 async fn bring_up(layout: &Layout, args: UpArgs, output: &mut dyn Output) -> Result<(), LabError> {
     let options = up::Options {
-        nodes: args.nodes.unwrap_or_else(|| args.site.iter().map(|(node, _)| node.number()).fold(3, u8::max)),
+        nodes: args
+            .nodes
+            .unwrap_or_else(|| args.site.iter().map(|(node, _)| node.number()).fold(3, u8::max)),
         managers: args.managers,
         mtu: args.mtu,
         tmpfs: args.tmpfs,
         runtime: args.runtime,
         xdp: args.xdp,
-        encryption: args.encryption.or_else(|| (!args.site.is_empty()).then(|| "on".to_owned())),
+        encryption: args
+            .encryption
+            .or_else(|| (!args.site.is_empty()).then(|| "on".to_owned())),
         sites: args.site,
     };
     up::run(layout, &options, output).await?;
     let name = &layout.name;
-    let named = if name.to_string() == DEFAULT_NAME { String::new() } else { format!(" --name {name}") };
+    let named = if name.to_string() == DEFAULT_NAME {
+        String::new()
+    } else {
+        format!(" --name {name}")
+    };
     output.progress(&format!(
         "lab {name} is up; try `meshctl{named} --node n1 node ls`, `meshctl{named} lab exec client -- …`, `meshctl{named} \
          lab down`"
@@ -338,13 +360,27 @@ async fn apply_fault(layout: &Layout, verb: FaultVerb, output: &mut dyn Output) 
         FaultVerb::Isolate { node } => fault::partition(layout, node, None).await,
         FaultVerb::Partition { node, others } => fault::partition(layout, node, Some(&others)).await,
         FaultVerb::Loss { node, share } => fault::loss(layout, node, share).await,
-        FaultVerb::Link { node, conditions: LinkArgs { delay, loss, mtu, rate } } => {
-            let conditions = LinkConditions { delay_ms: delay, loss_permille: loss, mtu, rate_mbit: rate };
+        FaultVerb::Link {
+            node,
+            conditions:
+                LinkArgs {
+                    delay,
+                    loss,
+                    mtu,
+                    rate,
+                },
+        } => {
+            let conditions = LinkConditions {
+                delay_ms: delay,
+                loss_permille: loss,
+                mtu,
+                rate_mbit: rate,
+            };
             fault::degrade_link(layout, node, conditions).await
         }
-        FaultVerb::Readdress { node } => {
-            fault::readdress(layout, node).await.map(|new| output.print(&new.to_string()))
-        }
+        FaultVerb::Readdress { node } => fault::readdress(layout, node)
+            .await
+            .map(|new| output.print(&new.to_string())),
         FaultVerb::Heal => fault::heal(layout).await,
         FaultVerb::KillEngine => engine::kill(layout),
         FaultVerb::StartEngine => engine::start(layout),
@@ -353,20 +389,34 @@ async fn apply_fault(layout: &Layout, verb: FaultVerb, output: &mut dyn Output) 
 
 fn status(layout: &Layout, format: Format, output: &mut dyn Output) -> Result<(), LabError> {
     let state = LabState::load(layout)?;
-    let nodes: Vec<NodeStatus> = state.nodes.iter().map(|record| node_status(layout, record)).collect();
+    let nodes: Vec<NodeStatus> = state
+        .nodes
+        .iter()
+        .map(|record| node_status(layout, record))
+        .collect();
     if format == Format::Json {
         let client = ClientStatus {
             address: CLIENT_ADDRESS,
             netns: Namespaces::at(layout.namespaces_dir(Machine::Client)).netns(),
         };
-        let status = Status { name: layout.name.clone(), runtime: state.settings.runtime, nodes, client };
-        let text = serde_json::to_string_pretty(&status)
-            .map_err(|error| LabError::CorruptState { path: layout.state(), reason: error.to_string() })?;
+        let status = Status {
+            name: layout.name.clone(),
+            runtime: state.settings.runtime,
+            nodes,
+            client,
+        };
+        let text = serde_json::to_string_pretty(&status).map_err(|error| LabError::CorruptState {
+            path: layout.state(),
+            reason: error.to_string(),
+        })?;
         output.print(&text);
         return Ok(());
     }
     let mut header = vec!["NODE", "ADDRESS", "ROLE", "STATE", "PID", "SOCKET"];
-    if nodes.iter().any(|node| node.site.is_some() || node.link.is_some()) {
+    if nodes
+        .iter()
+        .any(|node| node.site.is_some() || node.link.is_some())
+    {
         header.extend(["SITE", "PRIVATE ADDRESS", "LINK"]);
     }
     let rows = nodes
@@ -381,7 +431,9 @@ fn status(layout: &Layout, format: Format, output: &mut dyn Output) -> Result<()
                 node.pid.to_string(),
                 socket,
                 node.site.map(|site| site.to_string()).unwrap_or_default(),
-                node.private_address.map(|address| address.to_string()).unwrap_or_default(),
+                node.private_address
+                    .map(|address| address.to_string())
+                    .unwrap_or_default(),
                 node.link.map(|link| link.to_string()).unwrap_or_default(),
             ];
             cells.into_iter().take(header.len()).collect()
@@ -394,9 +446,13 @@ fn status(layout: &Layout, format: Format, output: &mut dyn Output) -> Result<()
 fn node_status(layout: &Layout, record: &NodeRecord) -> NodeStatus {
     NodeStatus {
         name: record.name,
-        address: record.site.map_or(record.name.address().into(), Site::public_address),
+        address: record
+            .site
+            .map_or(record.name.address().into(), Site::public_address),
         site: record.site.map(|site| site.kind),
-        private_address: record.site.and_then(|site| Some(site.kind.private_network(record.name)?.node)),
+        private_address: record
+            .site
+            .and_then(|site| Some(site.kind.private_network(record.name)?.node)),
         link: record.link,
         role: if record.manager { "manager" } else { "worker" },
         socket: layout.socket(record.name),

@@ -27,7 +27,9 @@ pub fn create(
     encryption: Option<&str>,
     mut progress: impl FnMut(&str),
 ) -> Result<(), LabError> {
-    let Some((first, rest)) = state.nodes.split_first() else { return Ok(()) };
+    let Some((first, rest)) = state.nodes.split_first() else {
+        return Ok(());
+    };
     progress(&format!("{}: swarm init", first.name));
     let advertise = first.advertise_flag();
     let mut init = vec!["swarm", "init", "--ipv6", "on"];
@@ -43,10 +45,14 @@ pub fn create(
         progress(&format!("{}: joining the swarm as a worker", record.name));
     }
     thread::scope(|scope| {
-        let joins: Vec<_> =
-            workers.iter().map(|record| scope.spawn(|| join(layout, first.name, record))).collect();
+        let joins: Vec<_> = workers
+            .iter()
+            .map(|record| scope.spawn(|| join(layout, first.name, record)))
+            .collect();
         joins.into_iter().try_for_each(|join| {
-            join.join().map_err(|_| LabError::Thread { path: layout.socket(first.name) })?
+            join.join().map_err(|_| LabError::Thread {
+                path: layout.socket(first.name),
+            })?
         })
     })?;
     let wanted: Vec<&NodeRecord> = state.nodes.iter().collect();
@@ -94,7 +100,10 @@ fn join(layout: &Layout, through: NodeName, record: &NodeRecord) -> Result<(), L
 /// every manager in `nodes`. Fails after [`READY_DEADLINE`].
 fn wait_ready(layout: &Layout, observer: NodeName, nodes: &[&NodeRecord]) -> Result<(), LabError> {
     let deadline = Instant::now() + READY_DEADLINE;
-    let managers = nodes.iter().filter(|record| record.manager).map(|record| record.name);
+    let managers = nodes
+        .iter()
+        .filter(|record| record.manager)
+        .map(|record| record.name);
     for manager in std::iter::once(observer).chain(managers.filter(|name| *name != observer)) {
         loop {
             let reason = match meshctl(layout, manager, &["node", "ls", "--format", COLUMNS]) {
@@ -103,7 +112,10 @@ fn wait_ready(layout: &Layout, observer: NodeName, nodes: &[&NodeRecord]) -> Res
             };
             let Some(message) = reason else { break };
             if Instant::now() > deadline {
-                return Err(LabError::Step { step: format!("{manager}: node ls"), message });
+                return Err(LabError::Step {
+                    step: format!("{manager}: node ls"),
+                    message,
+                });
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -119,7 +131,9 @@ fn first_unready_reason(listing: &str, nodes: &[&NodeRecord]) -> Option<String> 
         let listed = listing.lines().map(|line| line.split(' ').collect::<Vec<_>>());
         let mut same = listed.filter(|columns| columns.first() == Some(&name.as_str()));
         let is_ready = |columns: Vec<&str>| {
-            let manager = columns.get(2).is_some_and(|status| ["Leader", "Reachable"].contains(status));
+            let manager = columns
+                .get(2)
+                .is_some_and(|status| ["Leader", "Reachable"].contains(status));
             columns.get(1) == Some(&"Ready") && manager == record.manager
         };
         let role = if record.manager { "manager" } else { "worker" };
@@ -149,7 +163,11 @@ fn meshctl_with_input(
         let (reader, mut writer) = io::pipe()?;
         writer.write_all(input.as_bytes())?;
         drop(writer);
-        Command::new(&own).args(["-H", &socket]).args(arguments).stdin(reader).output()
+        Command::new(&own)
+            .args(["-H", &socket])
+            .args(arguments)
+            .stdin(reader)
+            .output()
     };
     let output = run().map_err(LabError::file("run", &own))?;
     if output.status.success() {
@@ -158,7 +176,10 @@ fn meshctl_with_input(
     Err(LabError::Step {
         step: format!(
             "{node}: {}",
-            arguments.first().zip(arguments.get(1)).map_or(String::new(), |(a, b)| format!("{a} {b}"))
+            arguments
+                .first()
+                .zip(arguments.get(1))
+                .map_or(String::new(), |(a, b)| format!("{a} {b}"))
         ),
         message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     })
@@ -178,7 +199,10 @@ mod tests {
         let (one, two, three) = (record(1, true), record(2, true), record(3, false));
         let wanted = [&one, &two, &three];
         let listing = |two: &str, three: &str| format!("n1 Ready Leader\n{two}\n{three}\n");
-        assert_eq!(first_unready_reason(&listing("n2 Ready Reachable", "n3 Ready "), &wanted), None);
+        assert_eq!(
+            first_unready_reason(&listing("n2 Ready Reachable", "n3 Ready "), &wanted),
+            None
+        );
         let lacking = [
             ("n2 Ready Unreachable", "n3 Ready ", "n2"),
             ("n2 Ready ", "n3 Ready ", "n2"),
@@ -189,14 +213,20 @@ mod tests {
         ];
         for (second, third, node) in lacking {
             let message_text = first_unready_reason(&listing(second, third), &wanted).expect(second);
-            assert!(message_text.starts_with(&format!("{node} ")), "{second}, {third}: {message_text}");
+            assert!(
+                message_text.starts_with(&format!("{node} ")),
+                "{second}, {third}: {message_text}"
+            );
         }
     }
 
     #[test]
     fn readiness_check_ignores_stale_entry_of_rejoined_node() {
         let two = record(2, true);
-        assert_eq!(first_unready_reason("n2 Down \nn2 Ready Reachable", &[&two]), None);
+        assert_eq!(
+            first_unready_reason("n2 Down \nn2 Ready Reachable", &[&two]),
+            None
+        );
         assert!(first_unready_reason("n2 Down Unreachable", &[&two]).is_some());
     }
 }

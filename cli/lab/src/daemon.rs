@@ -43,7 +43,12 @@ pub fn program() -> Result<PathBuf, LabError> {
 /// Starts a node's meshd, stores its PID in `record` and waits until it listens on its socket.
 pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) -> Result<(), LabError> {
     let node = record.name;
-    let NodeSettings { program, runtime, xdp, .. } = settings;
+    let NodeSettings {
+        program,
+        runtime,
+        xdp,
+        ..
+    } = settings;
     let log = open_log(&layout.log(node))?;
     let disk = layout.disk(node);
     fs::create_dir_all(&disk).map_err(LabError::file("create", &disk))?;
@@ -62,7 +67,10 @@ pub fn start(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) 
             .args(["--xdp", xdp])
             .args(["--max-connections", MAX_CONNECTIONS])
             .args(["--metrics-addr", "0.0.0.0"])
-            .args(["--docker-host", &format!("unix://{}", layout.engine_socket().display())])
+            .args([
+                "--docker-host",
+                &format!("unix://{}", layout.engine_socket().display()),
+            ])
             .arg("--docker-dir")
             .arg(layout.container_files(node))
             .arg("--cgroup-parent")
@@ -83,7 +91,12 @@ fn wait_ready(layout: &Layout, node: NodeName, child: &mut Child) -> Result<(), 
     let deadline = Instant::now() + START_DEADLINE;
     let failed = |what| {
         let last = log_tail(layout, node, 1).unwrap_or_else(|| "the log is empty".to_owned());
-        LabError::Daemon { node, what, last, log: layout.log(node) }
+        LabError::Daemon {
+            node,
+            what,
+            last,
+            log: layout.log(node),
+        }
     };
     loop {
         if UnixStream::connect(layout.socket(node)).is_ok() {
@@ -115,9 +128,10 @@ pub fn signal(record: &NodeRecord, signal: Signal) -> Result<(), LabError> {
     }
     match kill(Pid::from_raw(record.pid), signal) {
         Ok(()) | Err(nix::Error::ESRCH) => Ok(()),
-        Err(source) => {
-            Err(LabError::System { what: format!("send a signal to meshd on {}", record.name), source })
-        }
+        Err(source) => Err(LabError::System {
+            what: format!("send a signal to meshd on {}", record.name),
+            source,
+        }),
     }
 }
 

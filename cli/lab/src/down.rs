@@ -15,7 +15,9 @@ use crate::namespaces::{Namespaces, mounts_below};
 /// Removes a lab, or the remains of an interrupted `up` or `down`. Fails with `NotUp` if there is nothing to remove.
 pub fn run(layout: &Layout) -> Result<(), LabError> {
     if !layout.run().exists() && !layout.disks().exists() {
-        return Err(LabError::NotUp { name: layout.name.clone() });
+        return Err(LabError::NotUp {
+            name: layout.name.clone(),
+        });
     }
     remove_all(layout)
 }
@@ -34,11 +36,17 @@ pub fn remove_all(layout: &Layout) -> Result<(), LabError> {
     for dir in [layout.run(), layout.disks()] {
         remove_dir(&dir, &mut leftovers);
     }
-    if leftovers.is_empty() { Ok(()) } else { Err(LabError::Leftovers(leftovers)) }
+    if leftovers.is_empty() {
+        Ok(())
+    } else {
+        Err(LabError::Leftovers(leftovers))
+    }
 }
 
 fn remove_namespaces(dir: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return Vec::new();
+    };
     entries
         .flatten()
         .filter(|entry| entry.path().is_dir())
@@ -54,7 +62,9 @@ fn unmount_all(dir: &Path) -> Vec<String> {
         .rev()
         .filter(|point| point.starts_with(dir))
         .filter_map(|point| {
-            umount2(point, MntFlags::MNT_DETACH).err().map(|error| format!("{}: {error}", point.display()))
+            umount2(point, MntFlags::MNT_DETACH)
+                .err()
+                .map(|error| format!("{}: {error}", point.display()))
         })
         .collect()
 }

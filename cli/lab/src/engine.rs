@@ -36,7 +36,12 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
     let mut command = Command::new("dockerd");
     command
         .args(layout.engine_flags())
-        .args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false"])
+        .args([
+            "--bridge=none",
+            "--iptables=false",
+            "--ip6tables=false",
+            "--ip-forward=false",
+        ])
         .args(["--ip-masq=false", "--userland-proxy=false", "--live-restore"]);
     let mut dockerd = process::start(&mut command, log)?;
     cgroup::add(&layout.cgroup().join("engine"), dockerd.id())?;
@@ -45,8 +50,15 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
         let ended = dockerd.try_wait().is_ok_and(|ended| ended.is_some());
         if ended || Instant::now() > deadline {
             let log = fs::read_to_string(&log_path).unwrap_or_default();
-            let message = log.lines().last().unwrap_or("did not respond on its socket").to_owned();
-            return Err(LabError::Step { step: "dockerd".to_owned(), message });
+            let message = log
+                .lines()
+                .last()
+                .unwrap_or("did not respond on its socket")
+                .to_owned();
+            return Err(LabError::Step {
+                step: "dockerd".to_owned(),
+                message,
+            });
         }
         thread::sleep(Duration::from_millis(20));
     }
@@ -68,11 +80,17 @@ pub fn kill(layout: &Layout) -> Result<(), LabError> {
     let mut files = vec![run.join("pid")];
     // dockerd starts its own containerd only if the host does not run one.
     files.extend(Some(run.join("exec/containerd/containerd.pid")).filter(|file| file.exists()));
-    let pids: Vec<i32> = files.iter().map(|file| read_pid(file)).collect::<Result<_, _>>()?;
+    let pids: Vec<i32> = files
+        .iter()
+        .map(|file| read_pid(file))
+        .collect::<Result<_, _>>()?;
     signal::kill(Pid::from_raw(pids[0]), Signal::SIGKILL)
         .map_err(LabError::system("send SIGKILL to dockerd"))?;
     let deadline = Instant::now() + KILL_DEADLINE;
-    while pids.iter().any(|pid| process_stat(*pid).is_some_and(|stat| !stat.has_ended())) {
+    while pids
+        .iter()
+        .any(|pid| process_stat(*pid).is_some_and(|stat| !stat.has_ended()))
+    {
         if Instant::now() > deadline {
             return Err(LabError::Step {
                 step: "kill dockerd".to_owned(),
@@ -83,7 +101,9 @@ pub fn kill(layout: &Layout) -> Result<(), LabError> {
     }
     // Remove the stale PID files. If other processes reused these PIDs, the next dockerd would wrongly conclude that a
     // daemon is already running.
-    files.iter().try_for_each(|file| fs::remove_file(file).map_err(LabError::file("remove", file)))
+    files
+        .iter()
+        .try_for_each(|file| fs::remove_file(file).map_err(LabError::file("remove", file)))
 }
 
 fn read_pid(file: &Path) -> Result<i32, LabError> {

@@ -61,7 +61,11 @@ pub enum LabError {
     },
     /// A program that configures sites could not be started.
     #[error("cannot run `{program}`, which a lab with sites needs: {source}; install the package {package}")]
-    SiteProgram { program: &'static str, package: &'static str, source: io::Error },
+    SiteProgram {
+        program: &'static str,
+        package: &'static str,
+        source: io::Error,
+    },
     /// `fault readdress` was used on a node whose address must stay the same.
     #[error(
         "cannot change the address of {node}, which is not a worker at a site; add one with `meshctl lab add --site home`"
@@ -137,6 +141,9 @@ impl LabError {
 
     /// Returns whether the error was caused by invalid command-line arguments.
     pub fn is_usage(&self) -> bool {
-        matches!(self, Self::Option { .. } | Self::Name(_) | Self::NoSuchNode { .. })
+        matches!(
+            self,
+            Self::Option { .. } | Self::Name(_) | Self::NoSuchNode { .. }
+        )
     }
 }

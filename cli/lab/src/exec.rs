@@ -33,9 +33,16 @@ pub fn run(layout: &Layout, machine: Machine, command: &[OsString]) -> Result<u8
     cgroup::add(&layout.machine_cgroup(machine).join("exec"), std::process::id())?;
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let status = Namespaces::at(layout.namespaces_dir(machine)).inside(|| {
-        let directory = if directory.is_dir() { directory.as_path() } else { std::path::Path::new("/") };
+        let directory = if directory.is_dir() {
+            directory.as_path()
+        } else {
+            std::path::Path::new("/")
+        };
         let mut command = Command::new(program);
-        command.args(arguments).current_dir(directory).env("MESH_LAB_MACHINE", machine.to_string());
+        command
+            .args(arguments)
+            .current_dir(directory)
+            .env("MESH_LAB_MACHINE", machine.to_string());
         if let Machine::Node(node) = machine {
             command.env("MESH_HOST", format!("unix://{}", layout.socket(node).display()));
         }
@@ -43,9 +50,15 @@ pub fn run(layout: &Layout, machine: Machine, command: &[OsString]) -> Result<u8
     })?;
     match status {
         Ok(status) => {
-            let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
+            let code = status
+                .code()
+                .unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
             Ok(u8::try_from(code).unwrap_or(1))
         }
-        Err(source) => Err(LabError::File { what: "run", path: program.into(), source }),
+        Err(source) => Err(LabError::File {
+            what: "run",
+            path: program.into(),
+            source,
+        }),
     }
 }

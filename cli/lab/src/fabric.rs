@@ -18,7 +18,10 @@ pub const BRIDGE: &str = "fabric";
 /// Returns a `map_err` function that turns an error into [`LabError::Fabric`] for the operation `what`.
 pub(crate) fn fabric_error<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOnce(E) -> LabError {
     let what = what.into();
-    move |error| LabError::Fabric { what, reason: error.to_string() }
+    move |error| LabError::Fabric {
+        what,
+        reason: error.to_string(),
+    }
 }
 
 /// Opens the network namespace of the lab's bridge.
@@ -76,8 +79,16 @@ pub async fn add_port(layout: &Layout, machine: Machine, inside: &Netns, mtu: u1
         netlink.delete_link(&port).await?;
         netlink
             .add_veth(&Veth {
-                here: VethEnd { name: &port, mac: None, netns: None },
-                there: VethEnd { name: UPLINK, mac: Some(uplink_mac(machine)), netns: Some(inside) },
+                here: VethEnd {
+                    name: &port,
+                    mac: None,
+                    netns: None,
+                },
+                there: VethEnd {
+                    name: UPLINK,
+                    mac: Some(uplink_mac(machine)),
+                    netns: Some(inside),
+                },
                 mtu: u32::from(mtu),
             })
             .await?;
@@ -103,11 +114,16 @@ pub async fn disconnect(layout: &Layout, machine: Machine) -> Result<(), LabErro
     let fabric = bridge_netns(layout)?;
     let done: Result<bool, NetlinkError> =
         async { Netlink::open(&fabric)?.delete_link(&machine.to_string()).await }.await;
-    done.map(|_| ()).map_err(fabric_error(format!("disconnect {machine}")))
+    done.map(|_| ())
+        .map_err(fabric_error(format!("disconnect {machine}")))
 }
 
 /// Removes the network namespace that holds the lab's bridge and the bridge's ports. Returns an empty list on success,
 /// or a list with one error message on failure.
 pub fn remove(layout: &Layout) -> Vec<String> {
-    Netns::delete(&layout.fabric()).err().map(|error| error.to_string()).into_iter().collect()
+    Netns::delete(&layout.fabric())
+        .err()
+        .map(|error| error.to_string())
+        .into_iter()
+        .collect()
 }

@@ -61,7 +61,10 @@ pub async fn crash(layout: &Layout, node: NodeName) -> Result<(), LabError> {
     let mut state = LabState::load(layout)?;
     let record = state.node(layout, node)?;
     if record.state() == NodeState::Crashed {
-        return Err(LabError::NotRunning { node, state: NodeState::Crashed });
+        return Err(LabError::NotRunning {
+            node,
+            state: NodeState::Crashed,
+        });
     }
     record.fault = Fault::Crashed;
     state.save(layout)?;
@@ -82,7 +85,10 @@ pub async fn freeze(layout: &Layout, node: NodeName) -> Result<(), LabError> {
     let record = state.node(layout, node)?;
     match record.state() {
         NodeState::Crashed | NodeState::Frozen => {
-            return Err(LabError::NotRunning { node, state: record.state() });
+            return Err(LabError::NotRunning {
+                node,
+                state: record.state(),
+            });
         }
         NodeState::Running | NodeState::Stopped | NodeState::Dead => record.fault = Fault::Frozen,
     }
@@ -111,7 +117,11 @@ pub async fn start(layout: &Layout, node: NodeName) -> Result<(), LabError> {
     state.save(layout)?;
     // Apply the packet loss rules again, because a node that restarts after a crash gets a new port on the lab's
     // bridge.
-    if state.packet_loss.is_empty() { Ok(()) } else { packet_loss::apply(layout, &state.packet_loss).await }
+    if state.packet_loss.is_empty() {
+        Ok(())
+    } else {
+        packet_loss::apply(layout, &state.packet_loss).await
+    }
 }
 
 /// Drops all packets between `node` and `others`. If `others` is `None`, isolates `node` from every other machine.
@@ -149,12 +159,20 @@ pub async fn degrade_link(
 /// Gives the site of `node` a new public address, and returns the address. Fails unless the node is a worker at a site.
 pub async fn readdress(layout: &Layout, node: NodeName) -> Result<IpAddr, LabError> {
     let mut state = LabState::load(layout)?;
-    let used: Vec<Ipv4Addr> = state.nodes.iter().filter_map(|record| Some(record.site?.address)).collect();
+    let used: Vec<Ipv4Addr> = state
+        .nodes
+        .iter()
+        .filter_map(|record| Some(record.site?.address))
+        .collect();
     let record = state.node(layout, node)?;
-    let mut site = record.site.filter(|_| !record.manager).ok_or(LabError::FixedAddress { node })?;
+    let mut site = record
+        .site
+        .filter(|_| !record.manager)
+        .ok_or(LabError::FixedAddress { node })?;
     // Take the next free address above the client's, and wrap around at the end of the subnet.
-    let free =
-        (201..=254).map(|host| Ipv4Addr::new(192, 0, 2, host)).filter(|address| !used.contains(address));
+    let free = (201..=254)
+        .map(|host| Ipv4Addr::new(192, 0, 2, host))
+        .filter(|address| !used.contains(address));
     site.address = free
         .min_by_key(|address| *address < site.address)
         .ok_or_else(|| fabric::fabric_error("choose a new address")("all spare addresses are in use"))?;
@@ -179,7 +197,12 @@ pub async fn heal(layout: &Layout) -> Result<(), LabError> {
 }
 
 fn all_machines(state: &LabState) -> Vec<Machine> {
-    state.nodes.iter().map(|record| Machine::Node(record.name)).chain([Machine::Client]).collect()
+    state
+        .nodes
+        .iter()
+        .map(|record| Machine::Node(record.name))
+        .chain([Machine::Client])
+        .collect()
 }
 
 /// Adds packet loss rules between `node` and `others` in both directions. A new rule replaces any earlier rule for the
@@ -198,8 +221,14 @@ async fn add_loss(
             state.node(layout, name)?;
         }
         for (from, to) in [(own, other), (other, own)] {
-            state.packet_loss.retain(|rule| (rule.from, rule.to) != (from, to));
-            state.packet_loss.push(LossRule { from, to, loss_permille });
+            state
+                .packet_loss
+                .retain(|rule| (rule.from, rule.to) != (from, to));
+            state.packet_loss.push(LossRule {
+                from,
+                to,
+                loss_permille,
+            });
         }
     }
     packet_loss::apply(layout, &state.packet_loss).await?;

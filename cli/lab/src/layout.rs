@@ -42,13 +42,19 @@ impl FromStr for LabName {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let fits = (1..=16).contains(&text.len())
-            && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+            && text
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
             && text.starts_with(|first: char| first.is_ascii_lowercase());
         if fits {
             Ok(Self(text.to_owned()))
         } else {
             let rule = "1 to 16 lowercase letters, digits and dashes, starting with a letter";
-            Err(NameError { what: "lab name", text: text.to_owned(), rule })
+            Err(NameError {
+                what: "lab name",
+                text: text.to_owned(),
+                rule,
+            })
         }
     }
 }
@@ -98,9 +104,15 @@ impl FromStr for NodeName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let refused = || NameError { what: "node name", text: text.to_owned(), rule: "n1, n2, …" };
-        let digits =
-            text.strip_prefix('n').filter(|rest| !rest.starts_with(['0', '+'])).ok_or_else(refused)?;
+        let refused = || NameError {
+            what: "node name",
+            text: text.to_owned(),
+            rule: "n1, n2, …",
+        };
+        let digits = text
+            .strip_prefix('n')
+            .filter(|rest| !rest.starts_with(['0', '+']))
+            .ok_or_else(refused)?;
         digits.parse().ok().and_then(Self::numbered).ok_or_else(refused)
     }
 }
@@ -147,7 +159,11 @@ impl FromStr for Machine {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        if text == "client" { Ok(Self::Client) } else { text.parse().map(Self::Node) }
+        if text == "client" {
+            Ok(Self::Client)
+        } else {
+            text.parse().map(Self::Node)
+        }
     }
 }
 
@@ -291,7 +307,10 @@ mod tests {
     #[test]
     fn node_name_is_parsed_and_determines_ip_address() {
         let node: NodeName = "n2".parse().unwrap();
-        assert_eq!((node.to_string().as_str(), node.address()), ("n2", Ipv4Addr::new(192, 0, 2, 12)));
+        assert_eq!(
+            (node.to_string().as_str(), node.address()),
+            ("n2", Ipv4Addr::new(192, 0, 2, 12))
+        );
         for bad in ["", "n", "n0", "n01", "n+1", "n101", "n999", "x1", "client", "n-1"] {
             assert!(bad.parse::<NodeName>().is_err(), "{bad}");
         }

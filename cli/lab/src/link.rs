@@ -113,16 +113,21 @@ fn start(layout: &Layout, node: NodeName, conditions: LinkConditions) -> Result<
     let log = socket_path(layout, node).with_extension("log");
     let mut command =
         Command::new(std::env::current_exe().map_err(LabError::file("find", "/proc/self/exe"))?);
-    command.args(["lab", "--name", &layout.name.to_string(), "emulate-link", &node.to_string()]);
+    command.args([
+        "lab",
+        "--name",
+        &layout.name.to_string(),
+        "emulate-link",
+        &node.to_string(),
+    ]);
     let mut child = process::start(&mut command, open_log(&log)?)?;
     cgroup::add(&layout.cgroup().join(link_name(node)), child.id())?;
     let deadline = Instant::now() + START_DEADLINE;
     while send_conditions(layout, node, conditions).is_err() {
         if Instant::now() > deadline || child.try_wait().is_ok_and(|ended| ended.is_some()) {
-            return Err(fabric_error(format!("start the link emulator of {node}"))(format!(
-                "see {}",
-                log.display()
-            )));
+            return Err(fabric_error(format!("start the link emulator of {node}"))(
+                format!("see {}", log.display()),
+            ));
         }
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -139,8 +144,9 @@ pub fn emulate(layout: &Layout, node: NodeName) -> Result<(), LabError> {
         });
         forward([&near?, &far?], &socket_path(layout, node))
     };
-    let result =
-        fabric::bridge_netns(layout)?.run(run).map_err(fabric_error("enter the bridge's namespace"))?;
+    let result = fabric::bridge_netns(layout)?
+        .run(run)
+        .map_err(fabric_error("enter the bridge's namespace"))?;
     result.map_err(fabric_error(format!("emulate the link of {node}")))
 }
 
@@ -161,7 +167,12 @@ fn forward(mut taps: [&File; 2], path: &Path) -> io::Result<()> {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     result => result?,
                 };
-                direction.push(&buffer[..length], conditions, Instant::now(), RandomState::new().hash_one(0));
+                direction.push(
+                    &buffer[..length],
+                    conditions,
+                    Instant::now(),
+                    RandomState::new().hash_one(0),
+                );
             }
             while let Some(frame) = direction.pop(Instant::now()) {
                 // A write fails while the device is down, which is packet loss on a real link too.
@@ -171,6 +182,10 @@ fn forward(mut taps: [&File; 2], path: &Path) -> io::Result<()> {
         let next = directions.iter().filter_map(Direction::next_delivery).min();
         let timeout = next.map(|due| due.saturating_duration_since(Instant::now()).into());
         let files = [taps[0].as_fd(), taps[1].as_fd(), control.as_fd()];
-        ppoll(&mut files.map(|file| PollFd::new(file, PollFlags::POLLIN)), timeout, None)?;
+        ppoll(
+            &mut files.map(|file| PollFd::new(file, PollFlags::POLLIN)),
+            timeout,
+            None,
+        )?;
     }
 }

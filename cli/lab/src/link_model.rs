@@ -31,7 +31,8 @@ impl fmt::Display for LinkConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
             self.delay_ms.map(|delay| format!("delay {delay}ms")),
-            self.loss_permille.map(|loss| format!("loss {}%", f64::from(loss) / 10.0)),
+            self.loss_permille
+                .map(|loss| format!("loss {}%", f64::from(loss) / 10.0)),
             self.mtu.map(|mtu| format!("mtu {mtu}")),
             self.rate_mbit.map(|rate| format!("rate {rate}mbit")),
         ];
@@ -54,14 +55,20 @@ impl Direction {
         let size = frame.len().saturating_sub(HEADERS) as u64;
         let start = self.busy_until.map_or(now, |busy| busy.max(now));
         if conditions.mtu.is_some_and(|mtu| size > mtu.into())
-            || conditions.loss_permille.is_some_and(|loss| random % 1000 < loss.into())
+            || conditions
+                .loss_permille
+                .is_some_and(|loss| random % 1000 < loss.into())
             || start > now + MAX_QUEUE_DELAY
             || self.frames.len() >= MAX_PACKETS
         {
             return;
         }
         let sent = start
-            + Duration::from_nanos(conditions.rate_mbit.map_or(0, |rate| size * 8000 / u64::from(rate)));
+            + Duration::from_nanos(
+                conditions
+                    .rate_mbit
+                    .map_or(0, |rate| size * 8000 / u64::from(rate)),
+            );
         self.busy_until = Some(sent);
         let delay = Duration::from_millis(conditions.delay_ms.unwrap_or(0).into());
         self.frames.push_back((sent + delay, frame.to_vec()));
@@ -96,16 +103,43 @@ mod tests {
     fn link_applies_delay_loss_mtu_and_rate() {
         let ideal = LinkConditions::default();
         assert_eq!(
-            [24, 25].map(|at| delivered(LinkConditions { delay_ms: Some(25), ..ideal }, at)),
+            [24, 25].map(|at| delivered(
+                LinkConditions {
+                    delay_ms: Some(25),
+                    ..ideal
+                },
+                at
+            )),
             [0, 1000]
         );
-        assert_eq!(delivered(LinkConditions { loss_permille: Some(10), ..ideal }, 0), 990);
         assert_eq!(
-            [1249, 1250].map(|mtu| delivered(LinkConditions { mtu: Some(mtu), ..ideal }, 0)),
+            delivered(
+                LinkConditions {
+                    loss_permille: Some(10),
+                    ..ideal
+                },
+                0
+            ),
+            990
+        );
+        assert_eq!(
+            [1249, 1250].map(|mtu| delivered(
+                LinkConditions {
+                    mtu: Some(mtu),
+                    ..ideal
+                },
+                0
+            )),
             [0, 1000]
         );
         assert_eq!(
-            [50, 999].map(|at| delivered(LinkConditions { rate_mbit: Some(10), ..ideal }, at)),
+            [50, 999].map(|at| delivered(
+                LinkConditions {
+                    rate_mbit: Some(10),
+                    ..ideal
+                },
+                at
+            )),
             [50, 101]
         );
     }

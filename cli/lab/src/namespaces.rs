@@ -55,14 +55,18 @@ impl Namespaces {
             let mut cpus = 0..CpuSet::count();
             loop {
                 match self.try_create(hostname, mounts) {
-                    Err(LabError::System { source: Errno::EINVAL, .. }) if cpus.any(pin_to_cpu) => {}
+                    Err(LabError::System {
+                        source: Errno::EINVAL,
+                        ..
+                    }) if cpus.any(pin_to_cpu) => {}
                     result => return result,
                 }
             }
         };
         // Use a new thread, so that the caller and its child processes keep their CPU affinity.
-        thread::scope(|scope| scope.spawn(try_each_cpu).join())
-            .map_err(|_| LabError::Thread { path: self.dir.clone() })?
+        thread::scope(|scope| scope.spawn(try_each_cpu).join()).map_err(|_| LabError::Thread {
+            path: self.dir.clone(),
+        })?
     }
 
     fn try_create(&self, hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabError> {
@@ -85,14 +89,20 @@ impl Namespaces {
                 Err(mpsc::RecvError) => Ok(()),
             };
             drop(release);
-            maker.join().map_err(|_| LabError::Thread { path: self.dir.clone() })??;
+            maker.join().map_err(|_| LabError::Thread {
+                path: self.dir.clone(),
+            })??;
             bound
         })
     }
 
     fn bind(&self, from: &str, with_mounts: bool) -> Result<(), LabError> {
         // Bind `mnt` first, so that nothing is mounted yet if `create` has to retry.
-        let kinds: &[&str] = if with_mounts { &["mnt", "net", "uts"] } else { &["net", "uts"] };
+        let kinds: &[&str] = if with_mounts {
+            &["mnt", "net", "uts"]
+        } else {
+            &["net", "uts"]
+        };
         for kind in kinds {
             let target = self.dir.join(kind);
             File::create(&target).map_err(LabError::file("create", &target))?;
@@ -107,7 +117,9 @@ impl Namespaces {
             scope
                 .spawn(|| self.enter().map(|()| work()))
                 .join()
-                .map_err(|_| LabError::Thread { path: self.dir.clone() })?
+                .map_err(|_| LabError::Thread {
+                    path: self.dir.clone(),
+                })?
         })
     }
 
@@ -121,8 +133,9 @@ impl Namespaces {
         setns(&net, CloneFlags::CLONE_NEWNET).map_err(LabError::system("enter network namespace"))?;
         setns(&uts, CloneFlags::CLONE_NEWUTS).map_err(LabError::system("enter UTS namespace"))?;
         if let Some(mnt) = mnt {
-            unshare(CloneFlags::CLONE_FS)
-                .map_err(LabError::system("call unshare(CLONE_FS) before entering the mount namespace"))?;
+            unshare(CloneFlags::CLONE_FS).map_err(LabError::system(
+                "call unshare(CLONE_FS) before entering the mount namespace",
+            ))?;
             setns(&mnt, CloneFlags::CLONE_NEWNS).map_err(LabError::system("enter mount namespace"))?;
         }
         Ok(())
@@ -159,7 +172,10 @@ impl Namespaces {
 /// Returns the mount points strictly below `prefix` in this thread's mount namespace, in `mountinfo` order.
 pub fn mounts_below(prefix: &Path) -> Vec<PathBuf> {
     let points = mesh_archive::tree::mount_points().unwrap_or_default();
-    points.into_iter().filter(|point| point.starts_with(prefix) && point != prefix).collect()
+    points
+        .into_iter()
+        .filter(|point| point.starts_with(prefix) && point != prefix)
+        .collect()
 }
 
 /// Mounts a tmpfs with `flags` at `dir`. The mount is private, so that mount namespaces can be bound to files in it.
@@ -170,14 +186,17 @@ pub fn mount_private_tmpfs(dir: &Path, flags: MsFlags) -> Result<(), LabError> {
 }
 
 fn bind(from: &Path, target: &Path) -> Result<(), LabError> {
-    mount(Some(from), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .map_err(LabError::system(format!("bind {} to {}", from.display(), target.display())))
+    mount(Some(from), target, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(LabError::system(
+        format!("bind {} to {}", from.display(), target.display()),
+    ))
 }
 
 /// Restricts the calling thread, and the threads that it starts, to `cpu`. Returns `false` if the CPU is unavailable.
 fn pin_to_cpu(cpu: usize) -> bool {
     let mut set = CpuSet::new();
-    set.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &set)).is_ok()
+    set.set(cpu)
+        .and_then(|()| sched_setaffinity(Pid::from_raw(0), &set))
+        .is_ok()
 }
 
 fn unshare_all(hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabError> {
@@ -192,13 +211,23 @@ fn unshare_all(hostname: &str, mounts: Option<&NodeMounts>) -> Result<(), LabErr
 
 /// Gives a node a private `/run` that contains only the lab's run directory, and its own `resolv.conf`.
 fn set_up_mounts(mounts: &NodeMounts) -> Result<(), LabError> {
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
-        .map_err(LabError::system("make mounts private"))?;
+    mount(
+        None::<&str>,
+        "/",
+        None::<&str>,
+        MsFlags::MS_REC | MsFlags::MS_PRIVATE,
+        None::<&str>,
+    )
+    .map_err(LabError::system("make mounts private"))?;
     // The new mount namespace starts with a copy of every host mount. Detach the copies that belong to other labs and
     // machines, because they would keep those namespaces and file systems alive.
-    let in_run = mounts_below(Path::new("/run")).into_iter().filter(|point| *point != mounts.run);
+    let in_run = mounts_below(Path::new("/run"))
+        .into_iter()
+        .filter(|point| *point != mounts.run);
     let in_disks = mounts.disks.parent().map(mounts_below).unwrap_or_default();
-    let in_other_disks = in_disks.into_iter().filter(|point| !point.starts_with(&mounts.disks));
+    let in_other_disks = in_disks
+        .into_iter()
+        .filter(|point| !point.starts_with(&mounts.disks));
     for point in in_run.chain(in_other_disks).rev() {
         match umount2(&point, MntFlags::MNT_DETACH) {
             // Ignore `ENOENT` and `EINVAL`, because the mount may already be gone. When a mount point is deleted in
@@ -208,10 +237,19 @@ fn set_up_mounts(mounts: &NodeMounts) -> Result<(), LabError> {
         }
     }
     let run = File::open(&mounts.run).map_err(LabError::file("open", &mounts.run))?;
-    mount(Some("mesh-run"), "/run", Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=0755"))
-        .map_err(LabError::system("mount /run"))?;
+    mount(
+        Some("mesh-run"),
+        "/run",
+        Some("tmpfs"),
+        MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+        Some("mode=0755"),
+    )
+    .map_err(LabError::system("mount /run"))?;
     fs::create_dir_all(&mounts.run).map_err(LabError::file("create", &mounts.run))?;
-    bind(Path::new(&format!("/proc/thread-self/fd/{}", run.as_raw_fd())), &mounts.run)?;
+    bind(
+        Path::new(&format!("/proc/thread-self/fd/{}", run.as_raw_fd())),
+        &mounts.run,
+    )?;
     bind(&mounts.resolv_conf, &resolv_conf_target()?)
 }
 
@@ -230,5 +268,9 @@ fn resolv_conf_target() -> Result<PathBuf, LabError> {
 
 /// Opens a log file for appending, creating it if necessary.
 pub fn open_log(path: &Path) -> Result<File, LabError> {
-    OpenOptions::new().create(true).append(true).open(path).map_err(LabError::file("open", path))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .map_err(LabError::file("open", path))
 }

@@ -23,7 +23,11 @@ pub async fn boot(layout: &Layout, record: &mut NodeRecord, settings: &NodeSetti
         fs::write(&resolv_conf, "# no upstream servers in this lab\n")
             .map_err(LabError::file("write", &resolv_conf))?;
     }
-    let mounts = NodeMounts { run: layout.run(), disks: layout.disks(), resolv_conf };
+    let mounts = NodeMounts {
+        run: layout.run(),
+        disks: layout.disks(),
+        resolv_conf,
+    };
     Namespaces::at(layout.namespaces_dir(machine)).create(&node.to_string(), Some(&mounts))?;
     site_network::connect(layout, record, settings).await?;
     if let Some(conditions) = record.link {
@@ -43,7 +47,11 @@ pub async fn power_off(layout: &Layout, node: NodeName) -> Result<(), LabError> 
     remove_dir(&layout.container_files(node))?;
     let mut leftovers = Namespaces::at(layout.namespaces_dir(machine)).remove();
     leftovers.extend(cgroup::remove(&layout.node_cgroup(node)));
-    if leftovers.is_empty() { Ok(()) } else { Err(LabError::Leftovers(leftovers)) }
+    if leftovers.is_empty() {
+        Ok(())
+    } else {
+        Err(LabError::Leftovers(leftovers))
+    }
 }
 
 /// Deletes a node's data directory, if it exists.

@@ -67,7 +67,9 @@ pub async fn apply(layout: &Layout, rules: &[LossRule]) -> Result<(), LabError> 
             LinkOrder::first(),
             &pins.join(format!("link-{name}")),
         )
-        .map_err(fabric_error(format!("attach the packet loss program to the bridge port of {name}")))?;
+        .map_err(fabric_error(format!(
+            "attach the packet loss program to the bridge port of {name}"
+        )))?;
     }
     Ok(())
 }
@@ -75,7 +77,10 @@ pub async fn apply(layout: &Layout, rules: &[LossRule]) -> Result<(), LabError> 
 /// Returns the names and interface indexes of the bridge's ports.
 async fn ports(fabric: &Netns) -> Result<Vec<(String, u32)>, LabError> {
     let netlink = Netlink::open(fabric).map_err(fabric_error("open a netlink socket"))?;
-    let links = netlink.links().await.map_err(fabric_error("list the bridge's ports"))?;
+    let links = netlink
+        .links()
+        .await
+        .map_err(fabric_error("list the bridge's ports"))?;
     Ok(links
         .into_iter()
         .filter(|link| link.controller.is_some())
@@ -89,10 +94,17 @@ fn write(table: &mut Map, rules: &[LossRule], ports: &[(String, u32)]) -> Result
         HashMap::try_from(table).map_err(fabric_error("open the packet loss rules"))?;
     let old: Vec<FabricKey> = table.keys().filter_map(Result::ok).collect();
     for key in old {
-        table.remove(&key).map_err(fabric_error("clear the packet loss rules"))?;
+        table
+            .remove(&key)
+            .map_err(fabric_error("clear the packet loss rules"))?;
     }
     let index = |machine: Machine| {
-        let find = |name: String| ports.iter().find(|(port, _)| *port == name).map(|(_, index)| *index);
+        let find = |name: String| {
+            ports
+                .iter()
+                .find(|(port, _)| *port == name)
+                .map(|(_, index)| *index)
+        };
         find(emulated_port(machine)).or_else(|| find(machine.to_string()))
     };
     for rule in rules {
@@ -110,8 +122,10 @@ fn mount_bpffs(pins: &Path) -> Result<(), LabError> {
         return Ok(());
     }
     fs::create_dir_all(pins).map_err(LabError::file("create", pins))?;
-    mount(Some("bpf"), pins, Some("bpf"), MsFlags::empty(), None::<&str>)
-        .map_err(LabError::system(format!("mount a BPF file system at {}", pins.display())))
+    mount(Some("bpf"), pins, Some("bpf"), MsFlags::empty(), None::<&str>).map_err(LabError::system(format!(
+        "mount a BPF file system at {}",
+        pins.display()
+    )))
 }
 
 /// Detaches the packet loss program by unmounting the BPF file system at `pins`, where its links are pinned.

@@ -5,6 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use procfs::FromRead;
+use procfs::process::Stat;
+
 use crate::error::LabError;
 
 /// The fields of `/proc/PID/stat` that the lab needs.
@@ -14,7 +17,7 @@ pub struct ProcessStat {
     pub state: char,
     /// Number of threads. `has_ended` checks this count as well as `state`, because a process shows as a zombie as soon
     /// as its main thread exits. Its other threads may still hold files and locks.
-    pub threads: u32,
+    pub threads: i64,
     /// Start time in clock ticks since boot.
     pub started: u64,
 }
@@ -30,7 +33,13 @@ impl ProcessStat {
 pub fn start(command: &mut Command, log: File) -> Result<Child, LabError> {
     let program = PathBuf::from(command.get_program());
     let spawned = log.try_clone().and_then(|errors| {
-        command.current_dir("/").stdin(Stdio::null()).stdout(log).stderr(errors).process_group(0).spawn()
+        command
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(log)
+            .stderr(errors)
+            .process_group(0)
+            .spawn()
     });
     spawned.map_err(LabError::file("start", program))
 }
@@ -41,12 +50,11 @@ pub fn process_stat(pid: i32) -> Option<ProcessStat> {
 }
 
 fn parse_stat(text: &str) -> Option<ProcessStat> {
-    // The command name is in parentheses and may itself contain any character, so split at the last `)`.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+    let stat = Stat::from_read(text.as_bytes()).ok()?;
     Some(ProcessStat {
-        state: fields.first()?.chars().next()?,
-        threads: fields.get(17)?.parse().ok()?,
-        started: fields.get(19)?.parse().ok()?,
+        state: stat.state,
+        threads: stat.num_threads,
+        started: stat.starttime,
     })
 }
 
@@ -54,9 +62,12 @@ fn parse_stat(text: &str) -> Option<ProcessStat> {
 mod tests {
     use super::*;
 
-    /// Builds a sample `/proc/PID/stat` line that ends shortly after the start time field.
-    fn line(state: char, threads: u32) -> String {
-        format!("7 (a) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 0 4711 9 9")
+    /// Builds a sample `/proc/PID/stat` line.
+    fn line(state: char, threads: i64) -> String {
+        format!(
+            "7 (a) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 0 4711{}",
+            " 9".repeat(30)
+        )
     }
 
     #[test]

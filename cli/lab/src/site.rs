@@ -24,7 +24,8 @@ pub enum SiteKind {
 
 impl fmt::Display for SiteKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_possible_value().map_or(Ok(()), |value| f.pad(value.get_name()))
+        self.to_possible_value()
+            .map_or(Ok(()), |value| f.pad(value.get_name()))
     }
 }
 
@@ -51,14 +52,21 @@ impl SiteKind {
             Self::Home | Self::RandomPorts => ([192, 168, 1, 1], [192, 168, 1, 10]),
             Self::Ipv6 => return None,
         };
-        Some(PrivateNetwork { router: router.into(), node: node.into() })
+        Some(PrivateNetwork {
+            router: router.into(),
+            node: node.into(),
+        })
     }
 }
 
 impl Site {
     /// Returns the source address that other machines see in the site's packets.
     pub fn public_address(self) -> IpAddr {
-        if self.kind == SiteKind::Ipv6 { ipv6_address(self.address).into() } else { self.address.into() }
+        if self.kind == SiteKind::Ipv6 {
+            ipv6_address(self.address).into()
+        } else {
+            self.address.into()
+        }
     }
 
     /// Returns the nftables script of the site's router. `private` is the address of the node behind the router.
@@ -70,7 +78,11 @@ impl Site {
             // A dropped packet leaves no conntrack entry, so it cannot occupy the port that the node is about to use.
             format!("type filter hook prerouting priority 0; iifname {UPLINK} ct state new,invalid drop")
         };
-        let ports = if self.kind == SiteKind::RandomPorts { "fully-random" } else { "" };
+        let ports = if self.kind == SiteKind::RandomPorts {
+            "fully-random"
+        } else {
+            ""
+        };
         format!(
             "flush ruleset
             table ip router {{
@@ -88,5 +100,14 @@ impl Site {
 /// such as `2001:db8::11` and `192.0.2.11`.
 pub fn ipv6_address(address: Ipv4Addr) -> Ipv6Addr {
     let host = u16::from(address.octets()[3]);
-    Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host / 100 * 0x100 + host / 10 % 10 * 0x10 + host % 10)
+    Ipv6Addr::new(
+        0x2001,
+        0xdb8,
+        0,
+        0,
+        0,
+        0,
+        0,
+        host / 100 * 0x100 + host / 10 % 10 * 0x10 + host % 10,
+    )
 }

@@ -24,7 +24,10 @@ use crate::state::{NodeRecord, NodeSettings};
 /// Creates a node's uplink with its addresses, and the node's router if its site has one.
 pub async fn connect(layout: &Layout, record: &NodeRecord, settings: &NodeSettings) -> Result<(), LabError> {
     let (machine, mtu) = (Machine::Node(record.name), settings.mtu);
-    match record.site.map(|site| (site, site.kind.private_network(record.name))) {
+    match record
+        .site
+        .map(|site| (site, site.kind.private_network(record.name)))
+    {
         None => fabric::connect(layout, machine, mtu).await?,
         Some((_, None)) => fabric::add_port(layout, machine, &fabric::netns(layout, machine)?, mtu).await?,
         Some((site, Some(private))) => {
@@ -35,7 +38,10 @@ pub async fn connect(layout: &Layout, record: &NodeRecord, settings: &NodeSettin
             fabric::add_port(layout, machine, &router, mtu).await?;
             let inside = Namespaces::at(layout.namespaces_dir(machine)).netns();
             let peer = format!("name {UPLINK} mtu {mtu} netns {}", inside.display());
-            ip(&router, &format!("link add lan up mtu {mtu} type veth peer {peer}"))?;
+            ip(
+                &router,
+                &format!("link add lan up mtu {mtu} type veth peer {peer}"),
+            )?;
             ip(&router, &format!("address add {}/24 dev lan", private.router))?;
             configure_router(&router, site, private.node)?;
         }
@@ -56,7 +62,10 @@ pub async fn configure_uplink(layout: &Layout, record: &NodeRecord) -> Result<()
     };
     ip(&node, "link set lo up")?;
     ip(&node, &format!("link set {UPLINK} up"))?;
-    ip(&node, &format!("address replace {}/24 dev {UPLINK}", private.node))?;
+    ip(
+        &node,
+        &format!("address replace {}/24 dev {UPLINK}", private.node),
+    )?;
     ip(&node, &format!("route replace default via {}", private.router))
 }
 
@@ -82,7 +91,9 @@ pub async fn change_address(layout: &Layout, node: NodeName, site: Site) -> Resu
     let router = Netns::open(&layout.router(node)).map_err(fabric_error("open the router's namespace"))?;
     ip(&router, &format!("-4 address flush dev {UPLINK}"))?;
     configure_router(&router, site, private.node)?;
-    let flushed = router.run(flush_conntrack).map_err(fabric_error("enter the router's namespace"))?;
+    let flushed = router
+        .run(flush_conntrack)
+        .map_err(fabric_error("enter the router's namespace"))?;
     flushed.map_err(LabError::system("flush the router's conntrack table"))
 }
 
@@ -95,7 +106,10 @@ pub fn remove_router(layout: &Layout, node: NodeName) -> Result<(), LabError> {
 
 fn configure_router(router: &Netns, site: Site, private: Ipv4Addr) -> Result<(), LabError> {
     run(router, "nft", "nftables", &[&site.router_rules(private)])?;
-    ip(router, &format!("address add {}/{FABRIC_PREFIX} dev {UPLINK}", site.address))
+    ip(
+        router,
+        &format!("address add {}/{FABRIC_PREFIX} dev {UPLINK}", site.address),
+    )
 }
 
 /// Deletes all conntrack entries of the calling thread's network namespace, like `conntrack -F`.
@@ -110,7 +124,13 @@ fn flush_conntrack() -> nix::Result<()> {
         SockFlag::SOCK_CLOEXEC,
         SockProtocol::NetlinkNetFilter,
     )?;
-    let request = [&20_u32.to_ne_bytes()[..], &DELETE.to_ne_bytes(), &FLAGS.to_ne_bytes(), &[0; 12]].concat();
+    let request = [
+        &20_u32.to_ne_bytes()[..],
+        &DELETE.to_ne_bytes(),
+        &FLAGS.to_ne_bytes(),
+        &[0; 12],
+    ]
+    .concat();
     send(netlink.as_raw_fd(), &request, MsgFlags::empty())?;
     // The reply is a header of four 32-bit words, followed by a negative error number or zero.
     let mut reply = [[0; 4]; 5];
@@ -135,7 +155,11 @@ fn run(
     let output = netns
         .run(|| Command::new(program).args(arguments).output())
         .map_err(fabric_error("enter a site's namespace"))?
-        .map_err(|source| LabError::SiteProgram { program, package, source })?;
+        .map_err(|source| LabError::SiteProgram {
+            program,
+            package,
+            source,
+        })?;
     if output.status.success() {
         return Ok(());
     }

@@ -71,8 +71,19 @@ pub enum Fault {
 impl NodeRecord {
     /// Returns the record of a node that has not booted yet.
     pub(crate) fn new(name: NodeName, manager: bool, site: Option<SiteKind>) -> Self {
-        let site = site.map(|kind| Site { kind, address: name.address() });
-        Self { name, manager, fault: Fault::None, pid: 0, started: 0, site, link: None }
+        let site = site.map(|kind| Site {
+            kind,
+            address: name.address(),
+        });
+        Self {
+            name,
+            manager,
+            fault: Fault::None,
+            pid: 0,
+            started: 0,
+            site,
+            link: None,
+        }
     }
 
     /// Returns the `--advertise-addr` flag of the node. A worker at a site has none, and must detect its addresses.
@@ -101,31 +112,48 @@ impl LabState {
     pub fn load(layout: &Layout) -> Result<Self, LabError> {
         let path = layout.state();
         let text = fs::read_to_string(&path).map_err(|source| match source.kind() {
-            ErrorKind::NotFound => LabError::NotUp { name: layout.name.clone() },
-            _ => LabError::File { what: "read", path: path.clone(), source },
+            ErrorKind::NotFound => LabError::NotUp {
+                name: layout.name.clone(),
+            },
+            _ => LabError::File {
+                what: "read",
+                path: path.clone(),
+                source,
+            },
         })?;
-        serde_json::from_str(&text)
-            .map_err(|error| LabError::CorruptState { path, reason: error.to_string() })
+        serde_json::from_str(&text).map_err(|error| LabError::CorruptState {
+            path,
+            reason: error.to_string(),
+        })
     }
 
     /// Atomically replaces the state file.
     pub fn save(&self, layout: &Layout) -> Result<(), LabError> {
         let path = layout.state();
         let fresh = path.with_extension("json.new");
-        let text = serde_json::to_string_pretty(self)
-            .map_err(|error| LabError::CorruptState { path: path.clone(), reason: error.to_string() })?;
+        let text = serde_json::to_string_pretty(self).map_err(|error| LabError::CorruptState {
+            path: path.clone(),
+            reason: error.to_string(),
+        })?;
         fs::write(&fresh, text).map_err(LabError::file("write", &fresh))?;
         fs::rename(&fresh, &path).map_err(LabError::file("replace", path))
     }
 
     /// Returns the record of `node`. Fails with [`LabError::NoSuchNode`] if the lab has no such node.
     pub fn node(&mut self, layout: &Layout, node: NodeName) -> Result<&mut NodeRecord, LabError> {
-        let nodes_list =
-            self.nodes.iter().map(|record| record.name.to_string()).collect::<Vec<_>>().join(", ");
-        self.nodes.iter_mut().find(|record| record.name == node).ok_or(LabError::NoSuchNode {
-            name: layout.name.clone(),
-            node,
-            nodes_list,
-        })
+        let nodes_list = self
+            .nodes
+            .iter()
+            .map(|record| record.name.to_string())
+            .collect::<Vec<_>>()
+            .join(", ");
+        self.nodes
+            .iter_mut()
+            .find(|record| record.name == node)
+            .ok_or(LabError::NoSuchNode {
+                name: layout.name.clone(),
+                node,
+                nodes_list,
+            })
     }
 }

@@ -49,14 +49,22 @@ impl Options {
             return refused("nodes", self.nodes.to_string(), "1 to 100");
         }
         if self.managers == 0 || self.managers > self.nodes {
-            return refused("managers", self.managers.to_string(), "a number from 1 to the value of --nodes");
+            return refused(
+                "managers",
+                self.managers.to_string(),
+                "a number from 1 to the value of --nodes",
+            );
         }
         if !(1_280..=9_216).contains(&self.mtu) {
             return refused("mtu", self.mtu.to_string(), "1280 to 9216 bytes");
         }
         for &(node, kind) in &self.sites {
             if node.number() > self.nodes || self.site(node) != Some(kind) {
-                return refused("site", format!("{node}={kind}"), "a node of the lab that has no other site");
+                return refused(
+                    "site",
+                    format!("{node}={kind}"),
+                    "a node of the lab that has no other site",
+                );
             }
             let has_ipv6 = self.sites.iter().all(|(other, _)| other.number() != 1);
             check_site(kind, node.number() <= self.managers, has_ipv6)?;
@@ -65,7 +73,10 @@ impl Options {
     }
 
     fn site(&self, node: NodeName) -> Option<SiteKind> {
-        self.sites.iter().find(|(name, _)| *name == node).map(|(_, kind)| *kind)
+        self.sites
+            .iter()
+            .find(|(name, _)| *name == node)
+            .map(|(_, kind)| *kind)
     }
 }
 
@@ -78,7 +89,11 @@ fn check_site(kind: SiteKind, manager: bool, has_ipv6: bool) -> Result<(), LabEr
     } else {
         return Ok(());
     };
-    Err(LabError::Option { flag: "site", value: kind.to_string(), rule })
+    Err(LabError::Option {
+        flag: "site",
+        value: kind.to_string(),
+        rule,
+    })
 }
 
 /// Creates a lab and forms its cluster. Fails if the options are invalid or the lab already exists.
@@ -92,7 +107,9 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
         xdp: options.xdp.clone(),
     };
     if layout.state().exists() {
-        return Err(LabError::AlreadyUp { name: layout.name.clone() });
+        return Err(LabError::AlreadyUp {
+            name: layout.name.clone(),
+        });
     }
     // Clean up first. An interrupted `lab up` or `lab down` can leave namespaces and other resources behind even though
     // the lab has no state file.
@@ -111,9 +128,10 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
             }
             Err(match error {
                 // Omit the path of the log, which no longer exists.
-                LabError::Daemon { node, what, last, .. } => {
-                    LabError::Step { step: format!("meshd on {node} {what}"), message: last }
-                }
+                LabError::Daemon { node, what, last, .. } => LabError::Step {
+                    step: format!("meshd on {node} {what}"),
+                    message: last,
+                },
                 other => other,
             })
         }
@@ -122,7 +140,10 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
 
 /// Fails unless this process has the capabilities to create namespaces and interfaces, which also cover BPF.
 fn check_capabilities() -> Result<(), LabError> {
-    let needed = [(CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"), (CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN")];
+    let needed = [
+        (CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"),
+        (CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN"),
+    ];
     for (capability, name) in needed {
         if capabilities(None).is_ok_and(|sets| !sets.effective.contains(capability)) {
             return Err(LabError::MissingCapability { name });
@@ -160,13 +181,21 @@ async fn create(
     fabric::create(layout).await?;
     Namespaces::at(layout.namespaces_dir(Machine::Client)).create("client", None)?;
     fabric::connect(layout, Machine::Client, options.mtu).await?;
-    site_network::add_ipv6(&fabric::netns(layout, Machine::Client)?, Machine::Client.address()).await?;
+    site_network::add_ipv6(
+        &fabric::netns(layout, Machine::Client)?,
+        Machine::Client.address(),
+    )
+    .await?;
 
     if settings.runtime == engine::RUNTIME {
         output.progress("starting a Docker Engine");
         engine::start(layout)?;
     }
-    let mut state = LabState { settings, nodes: Vec::new(), packet_loss: Vec::new() };
+    let mut state = LabState {
+        settings,
+        nodes: Vec::new(),
+        packet_loss: Vec::new(),
+    };
     for name in (1..=options.nodes).filter_map(NodeName::numbered) {
         let manager = state.nodes.len() < usize::from(options.managers);
         let mut record = NodeRecord::new(name, manager, options.site(name));
@@ -174,7 +203,9 @@ async fn create(
         node::boot(layout, &mut record, &state.settings).await?;
         state.nodes.push(record);
     }
-    cluster::create(layout, &state, options.encryption.as_deref(), |step| output.progress(step))?;
+    cluster::create(layout, &state, options.encryption.as_deref(), |step| {
+        output.progress(step);
+    })?;
     state.save(layout)
 }
 
@@ -188,9 +219,16 @@ pub async fn add(
     let mut state = LabState::load(layout)?;
     let has_ipv6 = state.nodes.first().is_some_and(|first| first.site.is_none());
     site.map_or(Ok(()), |kind| check_site(kind, manager, has_ipv6))?;
-    let last = state.nodes.iter().map(|record| record.name.number()).max().unwrap_or(0);
-    let name =
-        NodeName::numbered(last + 1).ok_or(LabError::Full { name: layout.name.clone(), max: MAX_NODES })?;
+    let last = state
+        .nodes
+        .iter()
+        .map(|record| record.name.number())
+        .max()
+        .unwrap_or(0);
+    let name = NodeName::numbered(last + 1).ok_or(LabError::Full {
+        name: layout.name.clone(),
+        max: MAX_NODES,
+    })?;
     let mut record = NodeRecord::new(name, manager, site);
     output.progress(&format!("{name}: creating the node"));
     let mut added = node::boot(layout, &mut record, &state.settings).await;
@@ -202,7 +240,10 @@ pub async fn add(
         added = cluster::add_node(layout, &state, &record);
     }
     if let Err(error) = added {
-        for left in [node::power_off(layout, name).await, node::delete_disk(layout, name)] {
+        for left in [
+            node::power_off(layout, name).await,
+            node::delete_disk(layout, name),
+        ] {
             if let Err(left) = left {
                 output.progress(&left.to_string());
             }
@@ -232,19 +273,55 @@ mod tests {
         };
         assert!(good.check().is_ok());
         let with_sites = |sites: &[(u8, SiteKind)]| Options {
-            sites: sites.iter().map(|&(node, kind)| (NodeName::numbered(node).unwrap(), kind)).collect(),
+            sites: sites
+                .iter()
+                .map(|&(node, kind)| (NodeName::numbered(node).unwrap(), kind))
+                .collect(),
             ..good.clone()
         };
         let cases = [
             ("site", with_sites(&[(4, SiteKind::Home)])),
             ("site", with_sites(&[(1, SiteKind::Home)])),
             ("site", with_sites(&[(2, SiteKind::Home), (2, SiteKind::Ipv6)])),
-            ("site", with_sites(&[(1, SiteKind::OneToOne), (2, SiteKind::Ipv6)])),
-            ("nodes", Options { nodes: 0, ..good.clone() }),
-            ("nodes", Options { nodes: 101, ..good.clone() }),
-            ("managers", Options { managers: 0, ..good.clone() }),
-            ("managers", Options { managers: 4, ..good.clone() }),
-            ("mtu", Options { mtu: 1000, ..good.clone() }),
+            (
+                "site",
+                with_sites(&[(1, SiteKind::OneToOne), (2, SiteKind::Ipv6)]),
+            ),
+            (
+                "nodes",
+                Options {
+                    nodes: 0,
+                    ..good.clone()
+                },
+            ),
+            (
+                "nodes",
+                Options {
+                    nodes: 101,
+                    ..good.clone()
+                },
+            ),
+            (
+                "managers",
+                Options {
+                    managers: 0,
+                    ..good.clone()
+                },
+            ),
+            (
+                "managers",
+                Options {
+                    managers: 4,
+                    ..good.clone()
+                },
+            ),
+            (
+                "mtu",
+                Options {
+                    mtu: 1000,
+                    ..good.clone()
+                },
+            ),
         ];
         for (expected, options) in cases {
             match options.check() {

@@ -72,8 +72,16 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// The name, content type and contents of each static file.
 const ASSETS: [(&str, &str, &str); 3] = [
     ("app.css", "text/css", include_str!("dashboard/assets/app.css")),
-    ("app.js", "text/javascript", include_str!("dashboard/assets/app.js")),
-    ("icon.svg", "image/svg+xml", include_str!("dashboard/assets/icon.svg")),
+    (
+        "app.js",
+        "text/javascript",
+        include_str!("dashboard/assets/app.js"),
+    ),
+    (
+        "icon.svg",
+        "image/svg+xml",
+        include_str!("dashboard/assets/icon.svg"),
+    ),
 ];
 
 /// A dashboard that is listening but not serving yet.
@@ -99,8 +107,10 @@ fn new_token() -> String {
 
 /// Compares two tokens in constant time, to prevent timing attacks.
 fn is_same_token(one: &str, other: &str) -> bool {
-    let difference =
-        one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| std::hint::black_box(sum | (a ^ b)));
+    let difference = one
+        .bytes()
+        .zip(other.bytes())
+        .fold(0, |sum, (a, b)| std::hint::black_box(sum | (a ^ b)));
     one.len() == other.len() && difference == 0
 }
 
@@ -117,18 +127,29 @@ impl Dashboard {
             is_single_use_spent,
             layouts,
         };
-        Ok(Self { listener, site: Arc::new(site) })
+        Ok(Self {
+            listener,
+            site: Arc::new(site),
+        })
     }
 
     /// Returns the URL of the front page.
     pub fn url(&self) -> io::Result<String> {
-        Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.token))
+        Ok(format!(
+            "http://{}/{}/",
+            self.listener.local_addr()?,
+            self.site.token
+        ))
     }
 
     /// Returns a single-use URL that redirects to the front page. Use this URL to launch a browser. The normal URL
     /// contains a secret, which other users could read from the browser's command line.
     pub fn single_use_url(&self) -> io::Result<String> {
-        Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.site.single_use_token))
+        Ok(format!(
+            "http://{}/{}/",
+            self.listener.local_addr()?,
+            self.site.single_use_token
+        ))
     }
 
     /// Serves requests until the future is dropped.
@@ -167,9 +188,13 @@ impl Dashboard {
 fn response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     for (name, value) in HEADERS {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     response
 }
@@ -177,9 +202,15 @@ fn response(status: StatusCode, content_type: &'static str, body: impl Into<Byte
 /// Returns whether the `Host` header is a loopback name or address. This check prevents DNS rebinding attacks. Any port
 /// is accepted, because `ssh -L` can change the port.
 fn is_for_localhost(request: &Request<()>) -> bool {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let name =
-        host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
+    let name = host
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(host, |(name, _)| name);
     ["127.0.0.1", "localhost", "[::1]"].contains(&name)
 }
 
@@ -193,10 +224,16 @@ impl Site {
             );
         }
         if request.method() != Method::GET {
-            return response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "The dashboard is read-only.\n");
+            return response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                TEXT,
+                "The dashboard is read-only.\n",
+            );
         }
         let path = request.uri().path().trim_start_matches('/');
-        let (token, name) = path.split_once('/').map_or((path, None), |(token, name)| (token, Some(name)));
+        let (token, name) = path
+            .split_once('/')
+            .map_or((path, None), |(token, name)| (token, Some(name)));
         let name = match name {
             Some(name) if is_same_token(token, &self.token) => name,
             None if is_same_token(token, &self.token) => return self.redirect(),

@@ -30,7 +30,10 @@ fn colour(edge: &MapEdge) -> Option<&'static str> {
 
 /// Replaces characters that could be DOT or Mermaid syntax with `_`. Stack names can contain any character.
 fn plain(text: &str) -> String {
-    text.replace(|letter: char| !letter.is_alphanumeric() && !"-_.,()/%· ".contains(letter), "_")
+    text.replace(
+        |letter: char| !letter.is_alphanumeric() && !"-_.,()/%· ".contains(letter),
+        "_",
+    )
 }
 
 fn label(edge: &MapEdge) -> [String; 2] {
@@ -46,9 +49,13 @@ pub fn dot(edges: &[MapEdge]) -> String {
         "  node [shape=box, style=rounded];".to_owned(),
     ];
     for (index, (stack, parties)) in stacks.into_iter().enumerate() {
-        let nodes = parties
-            .into_iter()
-            .map(|party| format!("  n{} [label=\"{}\"];", numbers[party], plain(short_name(party, stack))));
+        let nodes = parties.into_iter().map(|party| {
+            format!(
+                "  n{} [label=\"{}\"];",
+                numbers[party],
+                plain(short_name(party, stack))
+            )
+        });
         if stack.is_empty() {
             lines.extend(nodes);
         } else {
@@ -60,10 +67,19 @@ pub fn dot(edges: &[MapEdge]) -> String {
         }
     }
     for edge in edges {
-        let (from, to, label) = (numbers[&edge.caller], numbers[&edge.target], label(edge).join("\\n"));
-        let colour =
-            colour(edge).map(|colour| format!(", color={colour}, fontcolor={colour}")).unwrap_or_default();
-        let style = if edge.traffic.denied == 0 { "" } else { ", style=dashed" };
+        let (from, to, label) = (
+            numbers[&edge.caller],
+            numbers[&edge.target],
+            label(edge).join("\\n"),
+        );
+        let colour = colour(edge)
+            .map(|colour| format!(", color={colour}, fontcolor={colour}"))
+            .unwrap_or_default();
+        let style = if edge.traffic.denied == 0 {
+            ""
+        } else {
+            ", style=dashed"
+        };
         lines.push(format!("  n{from} -> n{to} [label=\"{label}\"{colour}{style}];"));
     }
     lines.join("\n") + "\n}\n"
@@ -104,7 +120,10 @@ mod tests {
 
     #[test]
     fn graphs_group_services_by_stack_and_escape_names() {
-        let edges = [http_edge("(outside)", "a\"]_web", 5), denied_edge("a\"]_web", "db", 5432)];
+        let edges = [
+            http_edge("(outside)", "a\"]_web", 5),
+            denied_edge("a\"]_web", "db", 5432),
+        ];
         let expected = r#"digraph mesh {
   rankdir=LR;
   node [shape=box, style=rounded];

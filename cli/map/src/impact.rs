@@ -40,12 +40,24 @@ pub fn restrictions(
     let enforced = |labels: &Labels, label: Label| {
         let labels = Parsed::<ServiceValues>::from(labels.clone());
         let default = (denies_by_default && label == Label::Allow).then(Rules::default);
-        labels.parsed().rules(label).cloned().or(default).filter(|_| !labels.parsed().audit)
+        labels
+            .parsed()
+            .rules(label)
+            .cloned()
+            .or(default)
+            .filter(|_| !labels.parsed().audit)
     };
     let restriction = |label: Label| {
         let (before, after) = (enforced(before, label), enforced(after, label)?);
-        let is_narrower = before.as_ref().is_none_or(|rules| rules.iter().any(|rule| !after.contains(rule)));
-        is_narrower.then(|| Restriction { service: service.to_owned(), label, before, after })
+        let is_narrower = before
+            .as_ref()
+            .is_none_or(|rules| rules.iter().any(|rule| !after.contains(rule)));
+        is_narrower.then(|| Restriction {
+            service: service.to_owned(),
+            label,
+            before,
+            after,
+        })
     };
     Label::ALL.into_iter().filter_map(restriction).collect()
 }
@@ -61,7 +73,10 @@ impl Restriction {
         let applies = label == self.label && owner.name == self.service && edge.caller != edge.target;
         if !applies
             || !has_passed(edge)
-            || self.before.as_ref().is_some_and(|rules| allows(rules, edge) == Some(false))
+            || self
+                .before
+                .as_ref()
+                .is_some_and(|rules| allows(rules, edge) == Some(false))
         {
             return None;
         }
@@ -77,13 +92,24 @@ impl Restriction {
 pub type Specs = BTreeMap<String, ServiceSpec>;
 
 fn networks(spec: &ServiceSpec) -> BTreeSet<&str> {
-    spec.task_template.networks.iter().flatten().map(|it| it.target.as_str()).collect()
+    spec.task_template
+        .networks
+        .iter()
+        .flatten()
+        .map(|it| it.target.as_str())
+        .collect()
 }
 
 /// Returns the aliases of a service, each with its network.
 fn aliases(spec: &ServiceSpec) -> BTreeSet<(&str, &str)> {
     let attachments = spec.task_template.networks.iter().flatten();
-    attachments.flat_map(|it| it.aliases.iter().map(|alias| (it.target.as_str(), alias.as_str()))).collect()
+    attachments
+        .flat_map(|it| {
+            it.aliases
+                .iter()
+                .map(|alias| (it.target.as_str(), alias.as_str()))
+        })
+        .collect()
 }
 
 /// Returns the ports of `before` that `after` no longer publishes under the same number and to the same clients.
@@ -119,17 +145,24 @@ pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Im
         let is_taken_over = |port: &PortConfig| {
             new.is_none()
                 && port.published_port != 0
-                && after.values().any(|heir| removed_ports(old, heir).all(|it| it != port))
+                && after
+                    .values()
+                    .any(|heir| removed_ports(old, heir).all(|it| it != port))
         };
         removed_ports(old, new.unwrap_or(&ServiceSpec::default())).any(|port| {
             port.target_port == u32::from(edge.port) && port.protocol == edge.protocol && !is_taken_over(port)
         })
     } else if edge.caller.kind == "route" {
-        let (host, path) =
-            edge.caller.name.split_at(edge.caller.name.find('/').unwrap_or(edge.caller.name.len()));
+        let (host, path) = edge
+            .caller
+            .name
+            .split_at(edge.caller.name.find('/').unwrap_or(edge.caller.name.len()));
         let serves = |spec: &ServiceSpec| {
             let routing = spec.routing();
-            routing.routes.iter().any(|it| it.host.as_str() == host && it.path.strip(path).is_some())
+            routing
+                .routes
+                .iter()
+                .any(|it| it.host.as_str() == host && it.path.strip(path).is_some())
                 || (host == "*" && routing.fallback.is_some())
         };
         serves(old) && !after.values().any(serves)
@@ -140,18 +173,28 @@ pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Im
         shares(before, old)? && !shares(after, new)?
     } else {
         // A renamed service can keep its old name as an alias.
-        after.values().all(|heir| aliases(heir).is_disjoint(&aliases(old)))
+        after
+            .values()
+            .all(|heir| aliases(heir).is_disjoint(&aliases(old)))
     };
     (is_cut && edge.target.is_service() && has_passed(edge)).then(|| Impact::Blocked(describe(edge)))
 }
 
 fn describe(edge: &MapEdge) -> String {
-    let used = match edge.traffic.idle_seconds.and_then(|seconds| u32::try_from(seconds).ok()) {
+    let used = match edge
+        .traffic
+        .idle_seconds
+        .and_then(|seconds| u32::try_from(seconds).ok())
+    {
         _ if edge.traffic.open != 0 => "in use now".to_owned(),
         Some(seconds) => format!("last used {} ago", human_duration(seconds.into()).to_lowercase()),
         None => "used since meshd started".to_owned(),
     };
-    format!("{} -> {}, {used}", edge.caller.name, host_port(&edge.target.name, port_name(edge)))
+    format!(
+        "{} -> {}, {used}",
+        edge.caller.name,
+        host_port(&edge.target.name, port_name(edge))
+    )
 }
 
 /// Returns whether `rules` allow the traffic of `edge`, or `None` if the edge has too little detail to decide.
@@ -159,17 +202,26 @@ fn allows(rules: &[Rule], edge: &MapEdge) -> Option<bool> {
     if edge.target.kind == "other" {
         return None;
     }
-    let has_port =
-        |rule: &&Rule| rule.ports.is_none_or(|ports| ports.contains(edge.port, edge.protocol == "udp"));
+    let has_port = |rule: &&Rule| {
+        rule.ports
+            .is_none_or(|ports| ports.contains(edge.port, edge.protocol == "udp"))
+    };
     // An external target lists all names that share its address, and the caller may need any of them.
     let mut verdicts = edge.target.name.split(',').map(|target| {
-        let found: Vec<_> =
-            rules.iter().filter(has_port).map(|rule| covers(&rule.peer, edge, target)).collect();
+        let found: Vec<_> = rules
+            .iter()
+            .filter(has_port)
+            .map(|rule| covers(&rule.peer, edge, target))
+            .collect();
         let is_allowed = found.contains(&Some(true));
         (is_allowed || !found.contains(&None)).then_some(is_allowed)
     });
     let first = verdicts.next()?;
-    if verdicts.all(|verdict| verdict == first) { first } else { None }
+    if verdicts.all(|verdict| verdict == first) {
+        first
+    } else {
+        None
+    }
 }
 
 /// Returns whether `peer` covers the other end of `edge`, or `None` if that end's address is needed but unknown. Names
@@ -220,19 +272,29 @@ mod tests {
         let before = specs("back", 8080, 80);
         let (mut private, mut in_host_mode) = (before.clone(), before.clone());
         for (private, in_host_mode) in private.values_mut().zip(in_host_mode.values_mut()) {
-            private.labels.insert("mesh.loopback-ports".to_owned(), "8080/tcp".to_owned());
+            private
+                .labels
+                .insert("mesh.loopback-ports".to_owned(), "8080/tcp".to_owned());
             in_host_mode.endpoint_spec.as_mut().unwrap().ports[0].publish_mode = "host".to_owned();
         }
-        for (after, expected) in
-            [(Specs::new(), [true, true]), ([("new".to_owned(), before["db"].clone())].into(), [true, false])]
-        {
+        for (after, expected) in [
+            (Specs::new(), [true, true]),
+            ([("new".to_owned(), before["db"].clone())].into(), [true, false]),
+        ] {
             let found = ["app", "(outside)"]
                 .map(|caller| disconnection(&before, &after, &edge(caller, "db", 80)).is_some());
-            assert_eq!(found, expected, "db is removed, and these services remain: {:?}", after.keys());
+            assert_eq!(
+                found,
+                expected,
+                "db is removed, and these services remain: {:?}",
+                after.keys()
+            );
         }
         let mut aliased = before.clone();
         let db = aliased.get_mut("db").unwrap();
-        db.task_template.networks.as_mut().unwrap()[0].aliases.push("db".to_owned());
+        db.task_template.networks.as_mut().unwrap()[0]
+            .aliases
+            .push("db".to_owned());
         let renamed = [("new".to_owned(), db.clone())].into();
         assert!(disconnection(&aliased, &renamed, &edge("app", "db", 80)).is_none());
         for (after, expected) in [
@@ -246,7 +308,10 @@ mod tests {
             let found = ["app", "(outside)"]
                 .map(|caller| disconnection(&before, &after, &edge(caller, "db", 80)).is_some());
             assert_eq!(found, expected, "{after:?}");
-            assert_eq!(disconnects(&before["app"], &after["app"]), expected.contains(&true));
+            assert_eq!(
+                disconnects(&before["app"], &after["app"]),
+                expected.contains(&true)
+            );
         }
     }
 
@@ -260,18 +325,39 @@ mod tests {
             (ALLOW, "app", "none", edge("worker", "db", 80), ""),
             (ALLOW, "*", "none", edge("db", "db", 80), ""),
             (ALLOW, "*", "none", denied_edge("app", "db", 80), ""),
-            (POLICY, "audit", "enforce", edge("(container)", "db", 80), "blocked"),
+            (
+                POLICY,
+                "audit",
+                "enforce",
+                edge("(container)", "db", 80),
+                "blocked",
+            ),
             (CLIENTS, "", "none", edge("(outside)", "db", 80), "blocked"),
             (CLIENTS, "", "192.0.2.1", edge("(outside)", "db", 80), "unknown"),
             (EGRESS, "", "*.example.com", edge("db", "a.example.com", 80), ""),
-            (EGRESS, "", "*.example.com", edge("db", "example.com", 80), "blocked"),
-            (EGRESS, "", "a.example", edge("db", "a.example,b.example", 80), "unknown"),
+            (
+                EGRESS,
+                "",
+                "*.example.com",
+                edge("db", "example.com", 80),
+                "blocked",
+            ),
+            (
+                EGRESS,
+                "",
+                "a.example",
+                edge("db", "a.example,b.example", 80),
+                "unknown",
+            ),
             (EGRESS, "", "10.0.0.0/8", edge("db", "10.0.0.1", 80), ""),
         ] {
             let [old, new] = [before, after].map(|value| {
                 Labels::from_iter((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())))
             });
-            let found = match restrictions("db", &old, &new, true).iter().find_map(|it| it.impact(&traffic)) {
+            let found = match restrictions("db", &old, &new, true)
+                .iter()
+                .find_map(|it| it.impact(&traffic))
+            {
                 Some(Impact::Blocked(_)) => "blocked",
                 Some(Impact::Unknown(_)) => "unknown",
                 None => "",

@@ -44,8 +44,11 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
     let observed = format!(
         "The traffic was observed for {period}. Anything else will be denied, including UDP flows that were idle."
     );
-    let mut notes: Vec<_> =
-        map.warnings.iter().map(|warning| format!("The labels may be incomplete: {warning}.")).collect();
+    let mut notes: Vec<_> = map
+        .warnings
+        .iter()
+        .map(|warning| format!("The labels may be incomplete: {warning}."))
+        .collect();
     let mut rules = BTreeMap::<(&str, Label), BTreeSet<String>>::new();
     let is_member = |party: &MapParty| party.is_service() && services.contains(&party.name);
     for edge in &map.edges {
@@ -64,7 +67,9 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
                 "Not allowed, because the target never replied: {name}. Add a rule if it is one-way traffic."
             ));
         } else if !has_passed(edge) {
-            notes.push(format!("Not allowed, because it never succeeded: {name} ({problems})."));
+            notes.push(format!(
+                "Not allowed, because it never succeeded: {name} ({problems})."
+            ));
         } else if target.kind == "external" {
             // A client of an SRV record needs the record's name as well as the host's.
             let has_srv = target.name.split(',').any(|peer| peer.starts_with('_'));
@@ -78,29 +83,53 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
                 .name
                 .split(',')
                 .map(|peer| host_port(&Peer::Domain(peer.to_owned()).to_string(), &port));
-            rules.entry((&caller.name, Label::Egress)).or_default().extend(peers);
+            rules
+                .entry((&caller.name, Label::Egress))
+                .or_default()
+                .extend(peers);
         } else if is_member(target) && caller.is_service() {
             let short = short_name(caller, stack);
-            let peer = if short == caller.name { format!("/{short}") } else { short.to_owned() };
-            rules.entry((&target.name, Label::Allow)).or_default().insert(format!("{peer}:{port}"));
+            let peer = if short == caller.name {
+                format!("/{short}")
+            } else {
+                short.to_owned()
+            };
+            rules
+                .entry((&target.name, Label::Allow))
+                .or_default()
+                .insert(format!("{peer}:{port}"));
         } else if is_member(target) {
-            notes.push(format!("Not covered, because a rule cannot name a standalone container: {name}."));
+            notes.push(format!(
+                "Not covered, because a rule cannot name a standalone container: {name}."
+            ));
         } else {
-            notes.push(format!("Not covered, because the target is not in the stack now: {name}."));
+            notes.push(format!(
+                "Not covered, because the target is not in the stack now: {name}."
+            ));
         }
     }
     let mut lines = vec!["services:".to_owned()];
     for service in services.iter().collect::<BTreeSet<_>>() {
-        let Some(short) = service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_')) else {
-            notes.push(format!("Not covered, because its name does not start with the stack's: {service}."));
+        let Some(short) = service
+            .strip_prefix(stack)
+            .and_then(|rest| rest.strip_prefix('_'))
+        else {
+            notes.push(format!(
+                "Not covered, because its name does not start with the stack's: {service}."
+            ));
             continue;
         };
         lines.push(format!("  {}:\n    deploy:\n      labels:", quote(short)));
         for label in [Label::Allow, Label::Egress] {
-            let list = rules.remove(&(service, label)).map(|rules| Vec::from_iter(rules).join(", "));
+            let list = rules
+                .remove(&(service, label))
+                .map(|rules| Vec::from_iter(rules).join(", "));
             let list = list.unwrap_or_else(|| "none".to_owned());
             if let Err(error) = mesh_policy::parse(label, &list, stack) {
-                notes.push(format!("Edit {} of {service} before you deploy it: {error}.", label.key()));
+                notes.push(format!(
+                    "Edit {} of {service} before you deploy it: {error}.",
+                    label.key()
+                ));
             }
             lines.push(format!("        {}: {}", label.key(), quote(&list)));
         }
@@ -112,7 +141,10 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
         .chain(comments)
         .chain(lines)
         .collect();
-    Learned { file: file.join("\n") + "\n", notes }
+    Learned {
+        file: file.join("\n") + "\n",
+        notes,
+    }
 }
 
 #[cfg(test)]
@@ -124,7 +156,10 @@ mod tests {
     fn learned_labels_allow_only_successful_traffic() {
         let mut one_way = edge("shop_web", "shop_db", 8125);
         one_way.traffic.received = 0;
-        let udp = |edge| MapEdge { protocol: "udp".to_owned(), ..edge };
+        let udp = |edge| MapEdge {
+            protocol: "udp".to_owned(),
+            ..edge
+        };
         let mut denied_datagrams = udp(denied_edge("shop_web", "shop_db", 53));
         denied_datagrams.traffic.opened = 1;
         let edges = vec![
@@ -177,7 +212,10 @@ services:
             "too many",
         ];
         assert_eq!(notes.len(), topics.len(), "{notes:#?}");
-        assert!(notes.iter().zip(topics).all(|(note, topic)| note.contains(topic)), "{notes:#?}");
+        assert!(
+            notes.iter().zip(topics).all(|(note, topic)| note.contains(topic)),
+            "{notes:#?}"
+        );
         assert!(notes[0].contains("UDP flows that were idle"));
         assert!(labels("shop", &services, &map, Some(300)).notes[0].contains("5 minutes"));
     }

@@ -47,7 +47,9 @@ impl Daemon {
 
     async fn bytes(&self, path: &str) -> Result<Vec<u8>, String> {
         let late = |_| Err(format!("meshd did not respond within {} s", TIMEOUT.as_secs()));
-        tokio::time::timeout(TIMEOUT, (self.0)(path.to_owned())).await.unwrap_or_else(late)
+        tokio::time::timeout(TIMEOUT, (self.0)(path.to_owned()))
+            .await
+            .unwrap_or_else(late)
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
@@ -66,7 +68,9 @@ impl Daemon {
 
     /// Returns the tasks of `service`. Tasks whose desired state is `running` come first.
     async fn tasks(&self, service: &str) -> Result<Vec<Task>, String> {
-        let mut tasks: Vec<Task> = self.get(&format!("/tasks?{}", filters(&[("service", service)]))).await?;
+        let mut tasks: Vec<Task> = self
+            .get(&format!("/tasks?{}", filters(&[("service", service)])))
+            .await?;
         tasks.sort_by(|a, b| b.created_at.cmp(&a.created_at));
         tasks.sort_by_key(|task| (!task.is_live(), task.slot));
         Ok(tasks)
@@ -78,7 +82,11 @@ impl Daemon {
         let nodes: Vec<Node> = self.get("/nodes").await?;
         let with_node = |task: Task| {
             let node = nodes.iter().find(|node| node.id == task.node_id);
-            (task, node.map(|node| node.description.hostname.clone()).unwrap_or_default())
+            (
+                task,
+                node.map(|node| node.description.hostname.clone())
+                    .unwrap_or_default(),
+            )
         };
         Ok(tasks.into_iter().map(with_node).collect())
     }
@@ -104,8 +112,12 @@ impl Daemon {
             "external" => wanted.extend([("kind", "egress"), ("target", "")]),
             _ => wanted.push(("target", "")),
         }
-        let mut flows: Vec<Flow> =
-            self.lines(&format!("/mesh/v1/cluster/flows?limit={FLOWS_MAX}&{}", filters(&wanted))).await?;
+        let mut flows: Vec<Flow> = self
+            .lines(&format!(
+                "/mesh/v1/cluster/flows?limit={FLOWS_MAX}&{}",
+                filters(&wanted)
+            ))
+            .await?;
         flows.retain(|flow| flow.warning.is_empty());
         flows.sort_by(|a, b| b.time.cmp(&a.time));
         flows.sort_by_key(|flow| flow.state == "closing");

@@ -10,6 +10,11 @@ use mesh_traffic::GrpcStatus;
 /// The placeholder shown for a metric that cannot be measured.
 pub const NOT_MEASURED: &str = "not measured";
 
+/// Returns the formatted `metric`, or [`NOT_MEASURED`].
+pub fn or_unmeasured(metric: Option<String>) -> String {
+    metric.unwrap_or_else(|| NOT_MEASURED.to_owned())
+}
+
 /// Time after which a request counts as waiting.
 const WAITING_NANOS: u64 = 2_000_000_000;
 
@@ -30,8 +35,13 @@ pub enum Health {
 }
 
 impl Health {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Good, Self::Unknown, Self::Degraded, Self::Failing, Self::Denied];
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Good,
+        Self::Unknown,
+        Self::Degraded,
+        Self::Failing,
+        Self::Denied,
+    ];
 
     /// Classifies an edge by its denied connections and its success rate. Only measured requests can make it good.
     pub fn of(traffic: &EdgeTraffic) -> Self {
@@ -71,7 +81,11 @@ pub fn has_only_status_codes(edge: &MapEdge) -> bool {
 
 /// Returns the numbers of 4xx responses and of waiting requests, each if it casts doubt on an edge's success rate.
 fn doubts(requests: &EdgeRequests) -> [u64; 2] {
-    let client_errors = requests.responses.get(3).copied().filter(|count| *count > requests.total / 2);
+    let client_errors = requests
+        .responses
+        .get(3)
+        .copied()
+        .filter(|count| *count > requests.total / 2);
     // Long waits are normal if the responses take that long too, as with long polling.
     let waiting = Some(requests.waiting).filter(|_| requests.p99 < Some(WAITING_NANOS));
     [client_errors, waiting].map(Option::unwrap_or_default)
@@ -80,31 +94,58 @@ fn doubts(requests: &EdgeRequests) -> [u64; 2] {
 /// Formats the counts that are not 0, such as `denied: 3, reset: 1`.
 fn list<'a>(counts: impl IntoIterator<Item = (&'a str, u64)>) -> String {
     let counts = counts.into_iter().filter(|(_, count)| *count != 0);
-    counts.map(|(name, count)| format!("{name}: {count}")).collect::<Vec<_>>().join(", ")
+    counts
+        .map(|(name, count)| format!("{name}: {count}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Splits the responses of a status class, from 1 to 5, into gRPC statuses and the remaining HTTP responses.
 fn class_statuses(requests: &EdgeRequests, class: usize) -> impl Iterator<Item = (&'static str, u64)> {
-    let names = GrpcStatus::all().filter(|it| usize::from(it.http() / 100) == class).map(GrpcStatus::name);
-    let calls: Vec<_> = names.filter_map(|name| Some((name, *requests.grpc.get(name)?))).collect();
+    let names = GrpcStatus::all()
+        .filter(|it| usize::from(it.http() / 100) == class)
+        .map(GrpcStatus::name);
+    let calls: Vec<_> = names
+        .filter_map(|name| Some((name, *requests.grpc.get(name)?)))
+        .collect();
     let all = requests.responses.get(class - 1).copied().unwrap_or(0);
-    let rest = calls.iter().map(|(_, count)| *count).fold(all, u64::saturating_sub);
-    calls.into_iter().chain([(["1xx", "2xx", "3xx", "4xx", "5xx"][class - 1], rest)])
+    let rest = calls
+        .iter()
+        .map(|(_, count)| *count)
+        .fold(all, u64::saturating_sub);
+    calls
+        .into_iter()
+        .chain([(["1xx", "2xx", "3xx", "4xx", "5xx"][class - 1], rest)])
 }
 
 /// Formats the outcomes of `requests`, such as `OK: 95, UNAVAILABLE: 5, retries: 5`.
 pub(crate) fn outcomes(requests: &EdgeRequests) -> String {
-    let unanswered = requests.responses.iter().copied().fold(requests.total, u64::saturating_sub);
-    let rest =
-        [("no response", unanswered), ("retries", requests.retries), ("ejections", requests.ejections)];
-    list((1..=5).flat_map(|class| class_statuses(requests, class)).chain(rest))
+    let unanswered = requests
+        .responses
+        .iter()
+        .copied()
+        .fold(requests.total, u64::saturating_sub);
+    let rest = [
+        ("no response", unanswered),
+        ("retries", requests.retries),
+        ("ejections", requests.ejections),
+    ];
+    list(
+        (1..=5)
+            .flat_map(|class| class_statuses(requests, class))
+            .chain(rest),
+    )
 }
 
 /// Formats the median latency, the 99th percentile and the outcomes of a task's or method's requests.
 pub fn request_cells(requests: Option<&EdgeRequests>) -> [String; 3] {
     let latency = |nanos: Option<u64>| nanos.map_or_else(|| "-".to_owned(), duration);
     let (p50, p99) = requests.map(|it| (it.p50, it.p99)).unwrap_or_default();
-    [latency(p50), latency(p99), requests.map(outcomes).unwrap_or_default()]
+    [
+        latency(p50),
+        latency(p99),
+        requests.map(outcomes).unwrap_or_default(),
+    ]
 }
 
 /// Returns whether the edge stands for DNS queries that have failed.
@@ -123,7 +164,11 @@ pub(crate) fn port_name(edge: &MapEdge) -> String {
 
 /// Formats the edge's target with its port, if it has one, such as `db:5432`.
 pub(crate) fn target_name(edge: &MapEdge) -> String {
-    if edge.port == 0 { edge.target.name.clone() } else { host_port(&edge.target.name, port_name(edge)) }
+    if edge.port == 0 {
+        edge.target.name.clone()
+    } else {
+        host_port(&edge.target.name, port_name(edge))
+    }
 }
 
 /// Formats both ends of the edge, such as `web → db:5432`.
@@ -138,9 +183,10 @@ pub struct Summary {
     pub port: String,
     /// Requests per second if they are measured, and otherwise connection attempts per second.
     pub rate: String,
-    pub success: String,
-    pub p50: String,
-    pub p99: String,
+    /// The success rate. Like the latencies, it is `None` if it is not measured.
+    pub success: Option<String>,
+    pub p50: Option<String>,
+    pub p99: Option<String>,
     /// Payload bytes per second in both directions.
     pub throughput: String,
     /// The counts of failures and delays, such as `denied: 3, held: 1`. Empty if there were none.
@@ -152,18 +198,28 @@ impl Summary {
     pub fn of(edge: &MapEdge) -> Self {
         let traffic = &edge.traffic;
         let requests = traffic.requests.as_ref();
-        let or_unmeasured = |text: Option<String>| text.unwrap_or_else(|| NOT_MEASURED.to_owned());
         let [client_errors, waiting] = requests.map(doubts).unwrap_or_default();
         let mut problems = vec![
             ("denied", traffic.denied),
-            (if is_lookup(edge) { "no such name" } else { "refused" }, traffic.refused),
+            (
+                if is_lookup(edge) {
+                    "no such name"
+                } else {
+                    "refused"
+                },
+                traffic.refused,
+            ),
             ("unanswered", traffic.unanswered),
             ("reset", traffic.reset),
             ("held", traffic.held),
         ];
         if let Some(it) = requests {
             problems.extend(class_statuses(it, 5));
-            problems.extend([("no response", it.aborted), ("abandoned", it.abandoned), ("waiting", waiting)]);
+            problems.extend([
+                ("no response", it.aborted),
+                ("abandoned", it.abandoned),
+                ("waiting", waiting),
+            ]);
             problems.extend(class_statuses(it, 4).filter(|_| client_errors != 0));
             problems.extend([("retries", it.retries), ("ejections", it.ejections)]);
         }
@@ -177,9 +233,11 @@ impl Summary {
         Self {
             port: port_name(edge),
             rate: format!("{} {unit}", number(rate(traffic))),
-            success: or_unmeasured(traffic.success_rate.map(|rate| format!("{bound}{}", percent(rate)))),
-            p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),
-            p99: or_unmeasured(requests.and_then(|it| it.p99).map(duration)),
+            success: traffic
+                .success_rate
+                .map(|rate| format!("{bound}{}", percent(rate))),
+            p50: requests.and_then(|it| it.p50).map(duration),
+            p99: requests.and_then(|it| it.p99).map(duration),
             throughput: format!("{}B/s", number(per_second(bytes, traffic))),
             problems: list(problems),
         }
@@ -187,14 +245,25 @@ impl Summary {
 
     /// Returns the two lines of the edge's label in a graph.
     pub(crate) fn label(edge: &MapEdge) -> [String; 2] {
-        let Self { port, rate, success, p50, throughput, .. } = Self::of(edge);
+        let Self {
+            port,
+            rate,
+            success,
+            p50,
+            throughput,
+            ..
+        } = Self::of(edge);
         let traffic = &edge.traffic;
-        let has_latency = traffic.requests.as_ref().is_some_and(|it| it.p50.is_some());
-        let port = if edge.port == 0 { "DNS".to_owned() } else { format!("port {port}") };
+        let success = or_unmeasured(success);
+        let port = if edge.port == 0 {
+            "DNS".to_owned()
+        } else {
+            format!("port {port}")
+        };
         match Health::of(traffic) {
             Health::Denied => ["denied".to_owned(), port],
             _ if is_lookup(edge) => ["no such name".to_owned(), port],
-            _ if has_latency => [rate, format!("{success} · {p50}")],
+            _ if let Some(p50) = p50 => [rate, format!("{success} · {p50}")],
             Health::Degraded if traffic.success_rate.is_none() => ["held".to_owned(), port],
             Health::Failing | Health::Degraded => [rate, format!("{success} ok")],
             _ if edge.port == 0 => [rate, "other".to_owned()],
@@ -210,17 +279,30 @@ fn per_second(count: u64, traffic: &EdgeTraffic) -> f64 {
 
 /// Returns the requests per second if they are measured, and otherwise the connection attempts per second.
 pub(crate) fn rate(traffic: &EdgeTraffic) -> f64 {
-    let attempts = [traffic.opened, traffic.refused, traffic.unanswered, traffic.denied];
+    let attempts = [
+        traffic.opened,
+        traffic.refused,
+        traffic.unanswered,
+        traffic.denied,
+    ];
     let attempts = attempts.into_iter().fold(0, u64::saturating_add);
-    per_second(traffic.requests.as_ref().map_or(attempts, |requests| requests.total), traffic)
+    per_second(
+        traffic
+            .requests
+            .as_ref()
+            .map_or(attempts, |requests| requests.total),
+        traffic,
+    )
 }
 
 /// Formats a number with up to three significant digits and an SI prefix, such as `0.25`, `120` or `3.4k`. Very small
 /// positive values are shown as `<0.01` instead of being rounded to `0`.
 pub(crate) fn number(value: f64) -> String {
     let prefixes = [(1e9, "G"), (1e6, "M"), (1e3, "k")];
-    let (scale, prefix) =
-        prefixes.into_iter().find(|(scale, _)| value >= scale * 0.9995).unwrap_or((1.0, ""));
+    let (scale, prefix) = prefixes
+        .into_iter()
+        .find(|(scale, _)| value >= scale * 0.9995)
+        .unwrap_or((1.0, ""));
     let text = match value / scale {
         value if value >= 99.95 => return format!("{value:.0}{prefix}"),
         value if value >= 1.0 => format!("{value:.1}"),
@@ -233,7 +315,14 @@ pub(crate) fn number(value: f64) -> String {
 /// Formats a fraction as a percentage. A fraction below 1 is never rounded up to `100%`.
 pub(crate) fn percent(fraction: f64) -> String {
     let rounded = (fraction * 1000.0).round() / 10.0;
-    format!("{}%", if fraction < 1.0 { rounded.min(99.9) } else { rounded })
+    format!(
+        "{}%",
+        if fraction < 1.0 {
+            rounded.min(99.9)
+        } else {
+            rounded
+        }
+    )
 }
 
 /// Formats nanoseconds, such as `0.25ms`, `51.2ms` or `1.5s`.
@@ -246,7 +335,10 @@ pub(crate) fn duration(nanos: u64) -> String {
 
 /// Returns the name of a caller or target. Strips the stack prefix if `party` belongs to `stack`.
 pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
-    let short = party.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+    let short = party
+        .name
+        .strip_prefix(stack)
+        .and_then(|rest| rest.strip_prefix('_'));
     short
         .filter(|short| party.stack == stack && !stack.is_empty() && !short.is_empty())
         .unwrap_or(&party.name)
@@ -260,18 +352,25 @@ pub(crate) fn short_name<'a>(party: &'a MapParty, stack: &str) -> &'a str {
 pub(crate) fn slowest_service(edges: &[MapEdge]) -> Option<(&MapParty, u64, Option<&MapParty>)> {
     let mut latencies = BTreeMap::<&MapParty, [u64; 2]>::new();
     for edge in edges {
-        let Some(p50) = edge.traffic.requests.as_ref().and_then(|requests| requests.p50) else { continue };
+        let Some(p50) = edge.traffic.requests.as_ref().and_then(|requests| requests.p50) else {
+            continue;
+        };
         let ends = [&edge.target, &edge.caller].into_iter().enumerate();
         for (side, party) in ends.take(if edge.caller == edge.target { 1 } else { 2 }) {
             let slowest = &mut latencies.entry(party).or_default()[side];
             *slowest = p50.max(*slowest);
         }
     }
-    let own = latencies.into_iter().map(|(party, [served, awaited])| (party, served.saturating_sub(awaited)));
-    let (party, own) =
-        own.filter(|(party, own)| party.is_service() && *own != 0).max_by_key(|(_, own)| *own)?;
+    let own = latencies
+        .into_iter()
+        .map(|(party, [served, awaited])| (party, served.saturating_sub(awaited)));
+    let (party, own) = own
+        .filter(|(party, own)| party.is_service() && *own != 0)
+        .max_by_key(|(_, own)| *own)?;
     let is_unmeasured = |edge: &&MapEdge| edge.traffic.requests.as_ref().is_none_or(|it| it.p50.is_none());
-    let mut outgoing = edges.iter().filter(|edge| edge.caller == *party && edge.target != *party);
+    let mut outgoing = edges
+        .iter()
+        .filter(|edge| edge.caller == *party && edge.target != *party);
     Some((party, own, outgoing.find(is_unmeasured).map(|edge| &edge.target)))
 }
 
@@ -283,17 +382,26 @@ mod tests {
     #[test]
     fn formatting_never_rounds_to_zero_or_100_percent() {
         let numbers = [0.0, 0.001, 0.25, 1.0, 10.0, 99.96, 120.0, 999.6, 3400.0, 2e6].map(number);
-        assert_eq!(numbers, ["0", "<0.01", "0.25", "1", "10", "100", "120", "1k", "3.4k", "2M"]);
-        assert_eq!([1.0, 0.99999, 0.8, 0.0].map(percent), ["100%", "99.9%", "80%", "0%"]);
-        assert_eq!([250_000, 51_200_000, 1_500_000_000].map(duration), ["0.25ms", "51.2ms", "1.5s"]);
+        assert_eq!(
+            numbers,
+            ["0", "<0.01", "0.25", "1", "10", "100", "120", "1k", "3.4k", "2M"]
+        );
+        assert_eq!(
+            [1.0, 0.99999, 0.8, 0.0].map(percent),
+            ["100%", "99.9%", "80%", "0%"]
+        );
+        assert_eq!(
+            [250_000, 51_200_000, 1_500_000_000].map(duration),
+            ["0.25ms", "51.2ms", "1.5s"]
+        );
     }
 
     #[test]
     fn non_http_latency_is_shown_as_not_measured() {
         let Summary { rate, p50, p99, .. } = Summary::of(&edge("app", "db", 5432));
-        assert_eq!([rate, p50, p99], ["1 conn/s", NOT_MEASURED, NOT_MEASURED]);
+        assert_eq!((&*rate, p50, p99), ("1 conn/s", None, None));
         let Summary { rate, p50, .. } = Summary::of(&http_edge("web", "app", 5));
-        assert_eq!([rate, p50], ["100 req/s", "5ms"]);
+        assert_eq!((&*rate, p50.as_deref()), ("100 req/s", Some("5ms")));
         assert_eq!(Summary::of(&denied_edge("web", "db", 5432)).problems, "denied: 3");
     }
 
@@ -305,7 +413,10 @@ mod tests {
         requests.grpc = [("OK", 5990), ("NOT_FOUND", 3), ("INTERNAL", 6)]
             .map(|(name, count)| (name.to_owned(), count))
             .into();
-        assert_eq!(outcomes(requests), "OK: 5990, NOT_FOUND: 3, INTERNAL: 6, 5xx: 1, retries: 2");
+        assert_eq!(
+            outcomes(requests),
+            "OK: 5990, NOT_FOUND: 3, INTERNAL: 6, 5xx: 1, retries: 2"
+        );
         assert_eq!(Summary::of(&edge).problems, "INTERNAL: 6, 5xx: 1, retries: 2");
     }
 
@@ -316,7 +427,10 @@ mod tests {
             http_edge("web", "search", 82),
             http_edge("search", "index", 2),
         ];
-        assert_eq!(slowest_service(&edges), Some((&edges[1].target, 80_000_000, None)));
+        assert_eq!(
+            slowest_service(&edges),
+            Some((&edges[1].target, 80_000_000, None))
+        );
         let edges = [http_edge("(outside)", "web", 84), edge("web", "db", 5432)];
         assert_eq!(slowest_service(&edges).unwrap().2, Some(&edges[1].target));
     }
@@ -325,9 +439,15 @@ mod tests {
     fn edge_with_held_attempts_is_degraded() {
         let mut edge = http_edge("web", "app", 5);
         (edge.traffic.held, edge.traffic.success_rate) = (3, Some(1.0));
-        assert_eq!((Health::of(&edge.traffic), &*Summary::of(&edge).success), (Health::Degraded, "≤100%"));
+        assert_eq!(
+            (Health::of(&edge.traffic), Summary::of(&edge).success.as_deref()),
+            (Health::Degraded, Some("≤100%"))
+        );
         (edge.traffic.requests, edge.traffic.success_rate) = (None, None);
-        assert_eq!((Health::of(&edge.traffic), &*Summary::label(&edge)[0]), (Health::Degraded, "held"));
+        assert_eq!(
+            (Health::of(&edge.traffic), &*Summary::label(&edge)[0]),
+            (Health::Degraded, "held")
+        );
     }
 
     #[test]
@@ -337,8 +457,14 @@ mod tests {
             change(traffic.requests.as_mut().unwrap());
             Health::of(&traffic)
         };
-        assert_eq!(health(|it| it.responses = vec![0, 5000, 0, 1000, 0]), Health::Good);
-        assert_eq!(health(|it| it.responses = vec![0, 0, 0, 6000, 0]), Health::Unknown);
+        assert_eq!(
+            health(|it| it.responses = vec![0, 5000, 0, 1000, 0]),
+            Health::Good
+        );
+        assert_eq!(
+            health(|it| it.responses = vec![0, 0, 0, 6000, 0]),
+            Health::Unknown
+        );
         assert_eq!(health(|it| it.waiting = 4), Health::Unknown);
     }
 }

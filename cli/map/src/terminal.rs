@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
 use crate::summary::{
-    self, Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name,
+    self, Health, NOT_MEASURED, Summary, number, or_unmeasured, port_name, rate, request_cells, target_name,
 };
 
 /// Time between the end of one refresh and the start of the next.
@@ -71,7 +71,10 @@ pub async fn watch(daemon: &Daemon, path: &str, title: String) -> io::Result<()>
     let (sender, mut events) = tokio::sync::mpsc::channel(16);
     // Read terminal events on a detached thread, because `event::read` blocks and cannot be cancelled.
     std::thread::spawn(move || while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {});
-    let mut view = View { title, ..View::default() };
+    let mut view = View {
+        title,
+        ..View::default()
+    };
     let run = async {
         let mut delay = Duration::ZERO;
         loop {
@@ -111,7 +114,10 @@ fn is_quit(key: KeyEvent) -> bool {
 }
 
 async fn fetch(daemon: &Daemon, path: &str, edge: Option<&MapEdge>) -> Result<Data, String> {
-    let mut data = Data { map: daemon.get(path).await?, ..Data::default() };
+    let mut data = Data {
+        map: daemon.get(path).await?,
+        ..Data::default()
+    };
     let Some(edge) = edge else { return Ok(data) };
     for (role, party) in [("target", &edge.target), ("caller", &edge.caller)] {
         // Treat an error as an empty task list, because the service may have been removed.
@@ -154,7 +160,9 @@ impl View {
     }
 
     fn selected_edge(&self) -> Option<MapEdge> {
-        self.edges().get(self.selections[0].selected().unwrap_or(0)).cloned()
+        self.edges()
+            .get(self.selections[0].selected().unwrap_or(0))
+            .cloned()
     }
 
     /// Updates the view with newly fetched data. If the fetch failed, records the error and keeps the previous data.
@@ -167,10 +175,18 @@ impl View {
     }
 
     fn sort(&mut self) {
-        let Some(Data { map: ServiceMap { edges, .. }, .. }) = &mut self.data else { return };
+        let Some(Data {
+            map: ServiceMap { edges, .. },
+            ..
+        }) = &mut self.data
+        else {
+            return;
+        };
         let p50 = |edge: &MapEdge| edge.traffic.requests.as_ref().and_then(|requests| requests.p50);
         let success = |edge: &MapEdge| {
-            edge.traffic.success_rate.unwrap_or(if edge.traffic.denied == 0 { 1.0 } else { 0.0 })
+            edge.traffic
+                .success_rate
+                .unwrap_or(if edge.traffic.denied == 0 { 1.0 } else { 0.0 })
         };
         match ORDERS[self.order] {
             "failures" => edges.sort_by(|a, b| success(a).total_cmp(&success(b))),
@@ -221,41 +237,62 @@ impl View {
     }
 
     fn draw(&mut self, frame: &mut Frame<'_>) {
-        let heights =
-            [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(3), Constraint::Length(1)];
+        let heights = [
+            Constraint::Length(1),
+            Constraint::Fill(1),
+            Constraint::Length(3),
+            Constraint::Length(1),
+        ];
         let [top, middle, details, bottom] = Layout::vertical(heights).areas(frame.area());
         let level = self.level();
-        let edge = self
-            .place
-            .edge
-            .iter()
-            .map(|it| format!("{} → {}", it.caller.name, host_port(&it.target.name, port_name(it))));
-        let task = self
-            .place
-            .task
-            .iter()
-            .map(|task| if task.is_empty() { "flows" } else { short_task_name(task) }.to_owned());
+        let edge = self.place.edge.iter().map(|it| {
+            format!(
+                "{} → {}",
+                it.caller.name,
+                host_port(&it.target.name, port_name(it))
+            )
+        });
+        let task = self.place.task.iter().map(|task| {
+            if task.is_empty() {
+                "flows"
+            } else {
+                short_task_name(task)
+            }
+            .to_owned()
+        });
         let trail: Vec<_> = [self.title.clone()].into_iter().chain(edge).chain(task).collect();
         frame.render_widget(Line::from(printable(&trail.join(" › "))).bold(), top);
         let Contents { columns, rows, empty } = self.contents(frame.area().width);
         if rows.is_empty() {
             let text = if self.data.is_some() { empty } else { "Loading…" };
-            frame.render_widget(Paragraph::new(format!("\n{text}")).wrap(Wrap { trim: true }), middle);
+            frame.render_widget(
+                Paragraph::new(format!("\n{text}")).wrap(Wrap { trim: true }),
+                middle,
+            );
         } else {
-            let widths = columns
-                .iter()
-                .map(|(_, width)| if *width == 0 { Constraint::Fill(1) } else { Constraint::Length(*width) });
+            let widths = columns.iter().map(|(_, width)| {
+                if *width == 0 {
+                    Constraint::Fill(1)
+                } else {
+                    Constraint::Length(*width)
+                }
+            });
             let rows = rows
                 .into_iter()
                 .map(|(cells, colour)| Row::new(cells.iter().map(|cell| printable(cell))).fg(colour));
             let header = Row::new(columns.iter().map(|(heading, _)| *heading)).underlined();
-            let table = Table::new(rows, widths).header(header).row_highlight_style(Style::new().reversed());
+            let table = Table::new(rows, widths)
+                .header(header)
+                .row_highlight_style(Style::new().reversed());
             self.selections[level].selected_mut().get_or_insert(0);
             frame.render_stateful_widget(table, middle, &mut self.selections[level]);
         }
         frame.render_widget(Paragraph::new(self.details()).wrap(Wrap { trim: true }), details);
         let keys = [
-            format!("↑↓ select   Enter tasks   s sort ({})   q quit", ORDERS[self.order]),
+            format!(
+                "↑↓ select   Enter tasks   s sort ({})   q quit",
+                ORDERS[self.order]
+            ),
             "↑↓ select   Enter flows   Esc back   q quit".to_owned(),
             "↑↓ scroll   Esc back   q quit".to_owned(),
         ];
@@ -264,29 +301,44 @@ impl View {
 
     /// Returns the lines below the table: an error or a warning, and the values that a narrow table leaves out.
     fn details(&self) -> Vec<Line<'static>> {
-        let warning = self.error.as_ref().or_else(|| self.data.as_ref()?.map.warnings.first());
+        let warning = self
+            .error
+            .as_ref()
+            .or_else(|| self.data.as_ref()?.map.warnings.first());
         let current = |old: &MapEdge| self.edges().iter().find(|edge| is_same_edge(edge, old)).cloned();
         let edge = self.place.edge.as_ref().map_or_else(|| self.selected_edge(), current).map(|edge| {
             let Summary { rate, success, p50, p99, throughput, problems, .. } = Summary::of(&edge);
             let (caller, target) = (&edge.caller.name, &edge.target.name);
-            let latency =
-                if p50 == NOT_MEASURED { format!("latency {p50}") } else { format!("p50 {p50}, p99 {p99}") };
+            let success = or_unmeasured(success);
+            let latency = match p50 {
+                Some(p50) => format!("p50 {p50}, p99 {}", or_unmeasured(p99)),
+                None => format!("latency {NOT_MEASURED}"),
+            };
             let problems = if problems.is_empty() { problems } else { format!(", {problems}") };
             let basis = if summary::has_only_status_codes(&edge) { " (by status code)" } else { "" };
             Line::from(printable(&format!(
                 "{caller} → {target}: {rate}, success {success}{basis}, {latency}, throughput {throughput}{problems}"
             )))
         });
-        warning.map(|text| Line::from(printable(text)).yellow()).into_iter().chain(edge).collect()
+        warning
+            .map(|text| Line::from(printable(text)).yellow())
+            .into_iter()
+            .chain(edge)
+            .collect()
     }
 
     fn contents(&self, width: u16) -> Contents {
-        let (tasks, flows) = self.data.as_ref().map_or((&[][..], &[][..]), |data| (&data.tasks, &data.flows));
+        let (tasks, flows) = self
+            .data
+            .as_ref()
+            .map_or((&[][..], &[][..]), |data| (&data.tasks, &data.flows));
         match &self.place {
             Place { edge: None, .. } => edge_table(self.edges(), width >= WIDE),
-            Place { task: None, .. } => {
-                task_table(tasks, flows, self.data.as_ref().map_or(&[], |data| &data.map.tasks))
-            }
+            Place { task: None, .. } => task_table(
+                tasks,
+                flows,
+                self.data.as_ref().map_or(&[], |data| &data.map.tasks),
+            ),
             Place { task: Some(task), .. } => flow_table(flows.iter().filter(|flow| has_task(flow, task))),
         }
     }
@@ -304,16 +356,32 @@ fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
     ];
     columns.truncate(if is_wide { 7 } else { 5 });
     let row = |edge: &MapEdge| {
-        let Summary { rate, success, p50, p99, throughput, problems, .. } = Summary::of(edge);
-        let latency = if p50 == NOT_MEASURED { p50 } else { format!("{p50} / {p99}") };
+        let Summary {
+            rate,
+            success,
+            p50,
+            p99,
+            throughput,
+            problems,
+            ..
+        } = Summary::of(edge);
+        let latency = or_unmeasured(p50.map(|p50| format!("{p50} / {}", or_unmeasured(p99))));
+        let success = or_unmeasured(success);
         let (success, colour) = match Health::of(&edge.traffic) {
             Health::Denied => ("denied".to_owned(), Color::Magenta),
             Health::Failing => (success, Color::Red),
             Health::Degraded => (success, Color::Yellow),
             Health::Good | Health::Unknown => (success, Color::Reset),
         };
-        let cells =
-            [edge.caller.name.clone(), target_name(edge), rate, success, latency, throughput, problems];
+        let cells = [
+            edge.caller.name.clone(),
+            target_name(edge),
+            rate,
+            success,
+            latency,
+            throughput,
+            problems,
+        ];
         (cells[..columns.len()].to_vec(), colour)
     };
     let rows = edges.iter().map(row).collect();
@@ -325,10 +393,24 @@ fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
 }
 
 fn task_table(tasks: &[(&'static str, Task, String)], flows: &[Flow], traffic: &[TaskTraffic]) -> Contents {
-    let count = |task: &str| flows.iter().filter(|flow| has_task(flow, task)).count().to_string();
-    let all = vec!["(all tasks)".to_owned(), String::new(), String::new(), String::new(), count("")];
+    let count = |task: &str| {
+        flows
+            .iter()
+            .filter(|flow| has_task(flow, task))
+            .count()
+            .to_string()
+    };
+    let all = vec![
+        "(all tasks)".to_owned(),
+        String::new(),
+        String::new(),
+        String::new(),
+        count(""),
+    ];
     let rows = tasks.iter().map(|(role, task, node)| {
-        let received = traffic.iter().find(|it| *role == "target" && it.task == task.name);
+        let received = traffic
+            .iter()
+            .find(|it| *role == "target" && it.task == task.name);
         let [_, p99, outcomes] = request_cells(received.and_then(|it| it.outcomes.as_ref()));
         vec![
             short_task_name(&task.name).to_owned(),
@@ -350,7 +432,11 @@ fn task_table(tasks: &[(&'static str, Task, String)], flows: &[Flow], traffic: &
             ("P99", 6),
             ("OUTCOMES", 0),
         ],
-        rows: [all].into_iter().chain(rows).map(|cells| (cells, Color::Reset)).collect(),
+        rows: [all]
+            .into_iter()
+            .chain(rows)
+            .map(|cells| (cells, Color::Reset))
+            .collect(),
         empty: "",
     }
 }
@@ -365,12 +451,28 @@ fn flow_table<'a>(flows: impl Iterator<Item = &'a Flow>) -> Contents {
         _ => address.to_owned(),
     };
     let row = |flow: &Flow| {
-        let (from, to) = (end(&flow.caller_task, &flow.client), end(&flow.task, &flow.backend));
-        let colour = if flow.state == "refused" { Color::Red } else { Color::Reset };
-        (vec![from, to, flow.state.clone(), size(flow.sent), size(flow.received)], colour)
+        let (from, to) = (
+            end(&flow.caller_task, &flow.client),
+            end(&flow.task, &flow.backend),
+        );
+        let colour = if flow.state == "refused" {
+            Color::Red
+        } else {
+            Color::Reset
+        };
+        (
+            vec![from, to, flow.state.clone(), size(flow.sent), size(flow.received)],
+            colour,
+        )
     };
     Contents {
-        columns: vec![("FROM", 0), ("TO", 0), ("STATE", 11), ("SENT", 7), ("RECEIVED", 8)],
+        columns: vec![
+            ("FROM", 0),
+            ("TO", 0),
+            ("STATE", 11),
+            ("SENT", 7),
+            ("RECEIVED", 8),
+        ],
         rows: flows.map(row).collect(),
         empty: "No tracked flows. A denied connection has no flow; `meshctl flow ls --since 10m` shows it.",
     }
@@ -391,16 +493,33 @@ mod tests {
     }
 
     fn data(edges: Vec<MapEdge>) -> Data {
-        let task =
-            |name: &str| ("target", Task { name: name.to_owned(), ..Task::default() }, "n1".to_owned());
+        let task = |name: &str| {
+            (
+                "target",
+                Task {
+                    name: name.to_owned(),
+                    ..Task::default()
+                },
+                "n1".to_owned(),
+            )
+        };
         let flow = |task: &str, client: &str| Flow {
             task: task.to_owned(),
             client: client.to_owned(),
             ..Flow::default()
         };
-        let (tasks, flows) =
-            (vec![task("app.1.a"), task("app.2.b")], vec![flow("app.1.a", "one"), flow("app.2.b", "two")]);
-        Data { map: ServiceMap { edges, ..ServiceMap::default() }, tasks, flows }
+        let (tasks, flows) = (
+            vec![task("app.1.a"), task("app.2.b")],
+            vec![flow("app.1.a", "one"), flow("app.2.b", "two")],
+        );
+        Data {
+            map: ServiceMap {
+                edges,
+                ..ServiceMap::default()
+            },
+            tasks,
+            flows,
+        }
     }
 
     #[test]
@@ -410,7 +529,9 @@ mod tests {
         view.update(Ok(data(edges.clone())));
         let shown = screen(&mut view);
         assert!(
-            ["denied", "not measured", "50ms / 100ms"].iter().all(|text| shown.contains(text)),
+            ["denied", "not measured", "50ms / 100ms"]
+                .iter()
+                .all(|text| shown.contains(text)),
             "{shown}"
         );
         view.press(KeyCode::Down);
@@ -431,6 +552,9 @@ mod tests {
         view.press(KeyCode::Esc);
         view.press(KeyCode::Esc);
         let shown = screen(&mut view);
-        assert!(shown.contains("lost the  connection") && shown.contains("admin"), "{shown}");
+        assert!(
+            shown.contains("lost the  connection") && shown.contains("admin"),
+            "{shown}"
+        );
     }
 }

@@ -7,7 +7,9 @@ use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
 pub fn party(name: &str) -> MapParty {
     let kind = name.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
     MapParty {
-        kind: kind.unwrap_or(if name.contains('.') { "external" } else { "service" }).to_owned(),
+        kind: kind
+            .unwrap_or(if name.contains('.') { "external" } else { "service" })
+            .to_owned(),
         name: name.to_owned(),
         stack: name.split_once('_').map_or("", |(stack, _)| stack).to_owned(),
     }
@@ -15,8 +17,20 @@ pub fn party(name: &str) -> MapParty {
 
 /// Returns a service map edge with non-HTTP traffic at a rate of one TCP connection per second.
 pub fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
-    let traffic = EdgeTraffic { seconds: 60, opened: 60, sent: 600, received: 600, ..EdgeTraffic::default() };
-    MapEdge { caller: party(caller), target: party(target), port, protocol: "tcp".to_owned(), traffic }
+    let traffic = EdgeTraffic {
+        seconds: 60,
+        opened: 60,
+        sent: 600,
+        received: 600,
+        ..EdgeTraffic::default()
+    };
+    MapEdge {
+        caller: party(caller),
+        target: party(target),
+        port,
+        protocol: "tcp".to_owned(),
+        traffic,
+    }
 }
 
 /// Returns an edge with 100 requests per second, whose median latency is `millis`.
@@ -36,6 +50,14 @@ pub fn http_edge(caller: &str, target: &str, millis: u64) -> MapEdge {
 
 /// Returns an edge whose connections have all been denied.
 pub fn denied_edge(caller: &str, target: &str, port: u16) -> MapEdge {
-    let traffic = EdgeTraffic { seconds: 60, denied: 3, success_rate: Some(0.0), ..EdgeTraffic::default() };
-    MapEdge { traffic, ..edge(caller, target, port) }
+    let traffic = EdgeTraffic {
+        seconds: 60,
+        denied: 3,
+        success_rate: Some(0.0),
+        ..EdgeTraffic::default()
+    };
+    MapEdge {
+        traffic,
+        ..edge(caller, target, port)
+    }
 }

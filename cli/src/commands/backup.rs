@@ -7,7 +7,7 @@ mod restore;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_api::backup::{BackupRun, BackupSetup, BackupStatus};
+use mesh_api::backup::{BackupContent, BackupRun, BackupSetup, BackupStatus};
 use serde_json::Value;
 
 use self::access::RepositoryFlags;
@@ -39,7 +39,7 @@ pub enum Verb {
         #[arg(long)]
         check: bool,
     },
-    /// Restore a volume, or the whole cluster on a new machine
+    /// Restore a volume or a directory, or the whole cluster on a new machine
     Restore(restore::RestoreArgs),
     /// Let a restored cluster replace its original
     #[command(after_help = "Examples:\n  meshctl backup confirm")]
@@ -94,7 +94,10 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Run { check } => back_up(check, client, output).await,
         Verb::Restore(args) => restore::run(args, client, output).await,
         Verb::Confirm { force } => {
-            client.http().post::<Value>(&format!("{BACKUPS}/confirm?force={force}"), &Value::Null).await?;
+            client
+                .http()
+                .post::<Value>(&format!("{BACKUPS}/confirm?force={force}"), &Value::Null)
+                .await?;
             output.line("This cluster now replaces its original. Backups, scheduled jobs, certificates and notifications resume.")?;
             Ok(output.line(&next_run(&status(client).await?))?)
         }
@@ -141,7 +144,15 @@ fn next_run(status: &BackupStatus) -> String {
 }
 
 fn describe_settings(status: &BackupStatus) -> String {
-    let BackupStatus { repository, schedule, time_zone, keep_daily, keep_weekly, keep_monthly, .. } = status;
+    let BackupStatus {
+        repository,
+        schedule,
+        time_zone,
+        keep_daily,
+        keep_weekly,
+        keep_monthly,
+        ..
+    } = status;
     let retention = match describe_pruning(status) {
         Some(text) => format!("none\n{text}"),
         None => format!("{keep_daily} daily, {keep_weekly} weekly, {keep_monthly} monthly"),
@@ -150,6 +161,46 @@ fn describe_settings(status: &BackupStatus) -> String {
         "Repository: {}\nSchedule:   {schedule} ({time_zone})\nRetention:  {retention}\n{}",
         printable(repository),
         next_run(status)
+    )
+}
+
+/// Lists the data that the next backup saves, and the data that it leaves out.
+fn describe_contents(contents: &[BackupContent]) -> String {
+    let describe = |BackupContent {
+                        item,
+                        size,
+                        omission,
+                        next,
+                    }: &BackupContent| {
+        let size = size
+            .map(|it| format!(" ({})", human_size(it)))
+            .unwrap_or_default();
+        let reason = if omission.is_empty() {
+            String::new()
+        } else {
+            format!(": {omission}")
+        };
+        let next = if next.is_empty() {
+            String::new()
+        } else {
+            format!("; run {next}")
+        };
+        format!("\n  {}", printable(&format!("{item}{size}{reason}{next}")))
+    };
+    let list = |is_saved: bool| -> String {
+        contents
+            .iter()
+            .filter(|it| it.omission.is_empty() == is_saved)
+            .map(describe)
+            .collect()
+    };
+    let left_out = Some(list(false))
+        .filter(|it| !it.is_empty())
+        .map(|it| format!("\nIt leaves out:{it}"));
+    format!(
+        "Each backup saves:\n  the cluster's state, and the images that no registry has{}{}",
+        list(true),
+        left_out.unwrap_or_default()
     )
 }
 
@@ -166,7 +217,9 @@ fn describe_pruning(status: &BackupStatus) -> Option<String> {
 
 async fn set_up(args: SetupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let has_repository = args.repository.is_some() || args.access != RepositoryFlags::default();
-    let repository = has_repository.then(|| args.access.read(args.repository, true, output)).transpose()?;
+    let repository = has_repository
+        .then(|| args.access.read(args.repository, true, output))
+        .transpose()?;
     let request = BackupSetup {
         repository,
         schedule: args.schedule,
@@ -177,6 +230,7 @@ async fn set_up(args: SetupArgs, client: &Client, output: &mut Output) -> Result
     };
     let status: BackupStatus = client.http().post(BACKUPS, &request).await?;
     output.line(&describe_settings(&status))?;
+    output.line(&describe_contents(&status.contents))?;
     if has_repository {
         output.line(
             "To back up now, run `meshctl backup run`.\n\n\
@@ -184,18 +238,30 @@ async fn set_up(args: SetupArgs, client: &Client, output: &mut Output) -> Result
              manager. mesh never shows them again, and nobody can restore a backup without them.",
         )?;
     }
-    status.warnings.iter().for_each(|warning| output.note(&format!("warning: {}", printable(warning))));
+    status
+        .warnings
+        .iter()
+        .for_each(|warning| output.note(&format!("warning: {}", printable(warning))));
     Ok(())
 }
 
 async fn back_up(check: bool, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let BackupRun { number, .. } =
-        client.http().post(&format!("{BACKUPS}/run?check={check}"), &Value::Null).await?;
+    let BackupRun { number, .. } = client
+        .http()
+        .post(&format!("{BACKUPS}/run?check={check}"), &Value::Null)
+        .await?;
     output.note("Waiting for the backup. It continues if you press Ctrl-C.");
-    let ended =
-        |status: BackupStatus| Some((status.last_run.clone().filter(|run| run.number >= number)?, status));
+    let ended = |status: BackupStatus| {
+        Some((
+            status.last_run.clone().filter(|run| run.number >= number)?,
+            status,
+        ))
+    };
     let (run, status) = wait_for(client, ended).await?;
-    let (volumes, images) = (plural(run.volumes.into(), "volume"), plural(run.images.into(), "image"));
+    let (volumes, images) = (
+        plural(run.volumes.into(), "volume"),
+        plural(run.images.into(), "image"),
+    );
     let id = backup_id(&run.started_at);
     if run.errors.is_empty() {
         let added = human_size(run.added);
@@ -207,7 +273,11 @@ async fn back_up(check: bool, client: &Client, output: &mut Output) -> Result<()
         }
         return Ok(());
     }
-    let errors: Vec<_> = run.errors.iter().map(|error| format!("\n  {}", printable(error))).collect();
+    let errors: Vec<_> = run
+        .errors
+        .iter()
+        .map(|error| format!("\n  {}", printable(error)))
+        .collect();
     Err(CliError::Failed(format!(
         "backup {id} has failed, and has saved {volumes} and {images}:{}\n{}",
         errors.concat(),

@@ -17,9 +17,11 @@ use crate::output::text::printable;
 
 /// Arguments of `meshctl capture`.
 #[derive(Debug, Args)]
-#[command(after_help = "Prints one line per packet to a terminal, and writes pcap format to a file or \
+#[command(
+    after_help = "Prints one line per packet to a terminal, and writes pcap format to a file or \
          pipe.\n\nExamples:\n  meshctl capture web.1 --port 80 -c 20\n  meshctl capture web.1 -o \
-         web.pcap\n  meshctl capture web.1 | wireshark -k -i -")]
+         web.pcap\n  meshctl capture web.1 | wireshark -k -i -"
+)]
 pub struct CaptureArgs {
     /// Name or ID of a task, such as web.1
     task: String,
@@ -41,9 +43,15 @@ pub struct CaptureArgs {
 /// after Ctrl-C.
 pub async fn run(args: &CaptureArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let text = args.text || (args.output.is_none() && io::stdout().is_terminal());
-    let count = args.count.map(|count| format!("&count={count}")).unwrap_or_default();
+    let count = args
+        .count
+        .map(|count| format!("&count={count}"))
+        .unwrap_or_default();
     let port = args.port.map(|port| format!("&port={port}")).unwrap_or_default();
-    let target = format!("/containers/{}/capture?text={text}{count}{port}", percent_encode(&args.task));
+    let target = format!(
+        "/containers/{}/capture?text={text}{count}{port}",
+        percent_encode(&args.task)
+    );
     let mut frames = client.http().frames(&target).await?;
     let mut file = args.output.as_deref().map(create).transpose()?;
     output.note(&format!("Capturing the packets of {}", args.task));
@@ -62,6 +70,11 @@ pub async fn run(args: &CaptureArgs, client: &Client, output: &mut Output) -> Re
 
 /// Creates or truncates the capture file. A new file gets mode 0600, because packets can contain secrets.
 fn create(path: &Path) -> Result<File, CliError> {
-    let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let opened = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path);
     opened.map_err(|error| CliError::Failed(format!("cannot write {}: {error}", path.display())))
 }

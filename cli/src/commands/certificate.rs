@@ -58,14 +58,21 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     match verb {
         Verb::Ca { rotate } => {
             if rotate {
-                client.http().post::<Value>("/mesh/v1/certificate-authority/rotate", &Value::Null).await?;
+                client
+                    .http()
+                    .post::<Value>("/mesh/v1/certificate-authority/rotate", &Value::Null)
+                    .await?;
             }
             let authority: InternalAuthority = client.http().get("/mesh/v1/certificate-authority").await?;
             output.line(authority.root_certificate.trim_end())?;
         }
         Verb::Ls { quiet, format } => {
             let all: Vec<Certificate> = client.http().get(CERTIFICATES).await?;
-            let notes: Vec<_> = all.iter().filter(|_| !quiet && format.is_none()).filter_map(note).collect();
+            let notes: Vec<_> = all
+                .iter()
+                .filter(|_| !quiet && format.is_none())
+                .filter_map(note)
+                .collect();
             let row = |it: Certificate| {
                 Row::new(
                     FIELDS,
@@ -81,8 +88,19 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
                     ],
                 )
             };
-            Listing { fields: FIELDS, columns: COLUMNS, rows: all.into_iter().map(row).collect() }
-                .show(&ListArgs { quiet, format, ..ListArgs::default() }, output)?;
+            Listing {
+                fields: FIELDS,
+                columns: COLUMNS,
+                rows: all.into_iter().map(row).collect(),
+            }
+            .show(
+                &ListArgs {
+                    quiet,
+                    format,
+                    ..ListArgs::default()
+                },
+                output,
+            )?;
             for note in notes {
                 output.note(&note);
             }
@@ -99,7 +117,15 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     Ok(())
 }
 
-fn note(Certificate { host, error, remedy, note, .. }: &Certificate) -> Option<String> {
+fn note(
+    Certificate {
+        host,
+        error,
+        remedy,
+        note,
+        ..
+    }: &Certificate,
+) -> Option<String> {
     if error.is_empty() {
         (!note.is_empty()).then(|| format!("{host}: {note}"))
     } else {

@@ -97,18 +97,30 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             inspect("containers", "container", names, format, client, output).await
         }
         Verb::Stop(args) => {
-            for_each(&args.containers, output, |name| client.change_container(name, "stop")).await
+            for_each(&args.containers, output, |name| {
+                client.change_container(name, "stop")
+            })
+            .await
         }
         Verb::Restart(args) => {
-            for_each(&args.containers, output, |name| client.change_container(name, "restart")).await
+            for_each(&args.containers, output, |name| {
+                client.change_container(name, "restart")
+            })
+            .await
         }
         Verb::Wait(args) => wait(&args, client, output).await,
         Verb::Kill(args) => {
             let action = format!("kill?signal={}", percent_encode(&args.signal));
-            for_each(&args.names.containers, output, |name| client.change_container(name, &action)).await
+            for_each(&args.names.containers, output, |name| {
+                client.change_container(name, &action)
+            })
+            .await
         }
         Verb::Rm(args) => {
-            for_each(&args.names.containers, output, |name| client.remove_container(name, args.force)).await
+            for_each(&args.names.containers, output, |name| {
+                client.remove_container(name, args.force)
+            })
+            .await
         }
     }
 }

@@ -14,8 +14,10 @@ use crate::output::list::{ListArgs, Listing, Row};
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Create a context, which Docker's CLI can use too
-    #[command(after_help = "Examples:\n  meshctl context create prod --docker host=ssh://ann@n1\n  \
-        meshctl context create prod --docker host=tcp://n1:2376,ca=ann/ca.pem,cert=ann/cert.pem,key=ann/key.pem")]
+    #[command(
+        after_help = "Examples:\n  meshctl context create prod --docker host=ssh://ann@n1\n  \
+        meshctl context create prod --docker host=tcp://n1:2376,ca=ann/ca.pem,cert=ann/cert.pem,key=ann/key.pem"
+    )]
     Create {
         /// Name of the context
         name: String,
@@ -75,16 +77,22 @@ fn endpoint(text: &str) -> Result<EndpointOptions, String> {
     let mut values = [None; 4];
     for option in text.split(',') {
         let (key, value) = option.split_once('=').unwrap_or_default();
-        let index = ["host", "ca", "cert", "key"].iter().position(|known| *known == key);
+        let index = ["host", "ca", "cert", "key"]
+            .iter()
+            .position(|known| *known == key);
         values
             [index.ok_or_else(|| format!("unknown option {option:?}: expected host, ca, cert or key"))?] =
             Some(value);
     }
     match values {
-        [Some(host), None, None, None] => Ok(EndpointOptions { host: host.to_owned(), tls_files: None }),
-        [Some(host), Some(ca), Some(cert), Some(key)] => {
-            Ok(EndpointOptions { host: host.to_owned(), tls_files: Some([ca, cert, key].map(PathBuf::from)) })
-        }
+        [Some(host), None, None, None] => Ok(EndpointOptions {
+            host: host.to_owned(),
+            tls_files: None,
+        }),
+        [Some(host), Some(ca), Some(cert), Some(key)] => Ok(EndpointOptions {
+            host: host.to_owned(),
+            tls_files: Some([ca, cert, key].map(PathBuf::from)),
+        }),
         _ => Err("expected host=HOST, and either all or none of ca=FILE, cert=FILE and key=FILE".to_owned()),
     }
 }
@@ -104,13 +112,24 @@ pub async fn run(
 ) -> Result<(), CliError> {
     let store = ContextStore::of_user();
     match verb {
-        Verb::Create { name, docker, description } => {
+        Verb::Create {
+            name,
+            docker,
+            description,
+        } => {
             let context = Context::new(&name, &description.unwrap_or_default(), &docker.host);
             store.create(&context, docker.tls_files.as_ref())?;
             Ok(output.line(&name)?)
         }
         Verb::Ls { quiet, format } => {
-            let (current, args) = (current()?, ListArgs { quiet, format, ..ListArgs::default() });
+            let (current, args) = (
+                current()?,
+                ListArgs {
+                    quiet,
+                    format,
+                    ..ListArgs::default()
+                },
+            );
             let row = |context: &Context| {
                 let is_current = context.name() == current;
                 let cells = [
@@ -120,10 +139,22 @@ pub async fn run(
                     context.host(),
                 ];
                 let row = Row::new(FIELDS, cells.map(str::to_owned));
-                if args.is_table() { row } else { row.with_flag("Current", is_current) }
+                if args.is_table() {
+                    row
+                } else {
+                    row.with_flag("Current", is_current)
+                }
             };
-            let (columns, rows) = (&["Name", "Current", "Description", "DockerEndpoint"], store.list()?);
-            Listing { fields: FIELDS, columns, rows: rows.iter().map(row).collect() }.show(&args, output)
+            let (columns, rows) = (
+                &["Name", "Current", "Description", "DockerEndpoint"],
+                store.list()?,
+            );
+            Listing {
+                fields: FIELDS,
+                columns,
+                rows: rows.iter().map(row).collect(),
+            }
+            .show(&args, output)
         }
         Verb::Use { name } => {
             store.select(&name)?;
@@ -135,12 +166,17 @@ pub async fn run(
         Verb::Show => Ok(output.line(&current()?)?),
         Verb::Inspect { names } => {
             let names = if names.is_empty() { vec![current()?] } else { names };
-            let contexts =
-                names.iter().map(|name| Ok(store.get(name)?.0)).collect::<Result<_, CliError>>()?;
+            let contexts = names
+                .iter()
+                .map(|name| Ok(store.get(name)?.0))
+                .collect::<Result<_, CliError>>()?;
             Ok(output.json(&contexts)?)
         }
         Verb::Rm { force, names } => {
-            for_each(&names, output, |name| std::future::ready(store.remove(name, force))).await
+            for_each(&names, output, |name| {
+                std::future::ready(store.remove(name, force))
+            })
+            .await
         }
     }
 }

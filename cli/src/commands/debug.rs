@@ -49,19 +49,30 @@ pub async fn run(args: &DebugArgs, client: &Client, output: &mut Output) -> Resu
         user: None,
         workdir: None,
     };
-    let command =
-        exec::request(if is_shell { vec!["sh".to_owned()] } else { args.command.clone() }, &process)?;
+    let command = exec::request(
+        if is_shell {
+            vec!["sh".to_owned()]
+        } else {
+            args.command.clone()
+        },
+        &process,
+    )?;
     let DebugArgs { task, image, .. } = args;
     let path = |action| {
-        format!("/mesh/v1/containers/{}/{action}?image={}", percent_encode(task), percent_encode(image))
+        format!(
+            "/mesh/v1/containers/{}/{action}?image={}",
+            percent_encode(task),
+            percent_encode(image)
+        )
     };
     let http = client.http();
     let created: ExecCreated = match http.post(&path("debug"), &command).await {
         Err(error) if error.code() == Some(ErrorCode::NoSuchImage) => {
             output.note(&format!("Fetching image '{image}' for the node of {task}"));
             let login = login::find_or_warn(image, output);
-            let fetched =
-                http.post_with_login::<Value>(&path("debug-image"), &Value::Null, login.as_ref()).await;
+            let fetched = http
+                .post_with_login::<Value>(&path("debug-image"), &Value::Null, login.as_ref())
+                .await;
             fetched.map_err(|error| {
                 CliError::Failed(format!(
                     "{error}\nLoad {image} with `meshctl image load`, or select another --image"

@@ -57,7 +57,13 @@ pub struct QueryArgs {
     #[arg(long, value_name = "CONTAINER")]
     from: Option<String>,
     /// Record type, such as A, AAAA, PTR or SRV
-    #[arg(short = 't', long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
+    #[arg(
+        short = 't',
+        long = "type",
+        value_name = "TYPE",
+        default_value = "",
+        hide_default_value = true
+    )]
     kind: String,
     /// Format output as 'json' or using a Go template, such as '{{.Code}}'
     #[arg(long, value_name = "FORMAT")]
@@ -78,15 +84,25 @@ async fn query(args: &QueryArgs, client: &Client, output: &mut Output) -> Result
         Some(container) => format!("/containers/{}/dns", percent_encode(container)),
         None => "/mesh/v1/dns".to_owned(),
     };
-    let target = format!("{path}?name={}&type={}", percent_encode(&args.name), percent_encode(&args.kind));
+    let target = format!(
+        "{path}?name={}&type={}",
+        percent_encode(&args.name),
+        percent_encode(&args.kind)
+    );
     let answer: DnsLookup = client.http().get(&target).await?;
-    let Some(format) = &args.format else { return Ok(output.raw(&pretty(&answer))?) };
+    let Some(format) = &args.format else {
+        return Ok(output.raw(&pretty(&answer))?);
+    };
     let value = serde_json::to_value(&answer).map_err(|error| CliError::Output(error.into()))?;
     Ok(output.line(&formatted::<DnsLookup>(format, &value)?)?)
 }
 
 fn pretty(answer: &DnsLookup) -> String {
-    let server = if answer.server.is_empty() { String::new() } else { format!(" {}", answer.server) };
+    let server = if answer.server.is_empty() {
+        String::new()
+    } else {
+        format!(" {}", answer.server)
+    };
     let source = match answer.source.as_str() {
         "nobody" => format!("{}: {}", answer.code, answer.reason),
         source => format!("{} from {source}{server}: {}", answer.code, answer.reason),
@@ -99,9 +115,15 @@ async fn stats(client: &Client, output: &mut Output) -> Result<(), CliError> {
     let counters: Counters = client.http().get("/mesh/v1/counters").await?;
     // The `dns-own-name` counter holds the queries that the eBPF dataplane answered itself. They never reach the DNS
     // server, so its counters do not include them.
-    let by_kernel = counters.paths.get("dns-own-name").map(|traffic| ("kernel", traffic.packets));
+    let by_kernel = counters
+        .paths
+        .get("dns-own-name")
+        .map(|traffic| ("kernel", traffic.packets));
     let by_server = counters.dns.iter().map(|(name, count)| (name.as_str(), *count));
-    let lines = by_kernel.into_iter().chain(by_server).map(|(name, count)| format!("{name}: {count}\n"));
+    let lines = by_kernel
+        .into_iter()
+        .chain(by_server)
+        .map(|(name, count)| format!("{name}: {count}\n"));
     Ok(output.raw(&lines.collect::<String>())?)
 }
 
@@ -121,12 +143,30 @@ async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result
 }
 
 fn format_query(record: &DnsQueryRecord) -> String {
-    let DnsQueryRecord { time, task, name, kind, code, answers, left_out } = record;
+    let DnsQueryRecord {
+        time,
+        task,
+        name,
+        kind,
+        code,
+        answers,
+        left_out,
+    } = record;
     let task = if task.is_empty() { "node" } else { task };
     let name = printable(name);
-    let before = if *left_out > 0 { format!("… {left_out} more\n") } else { String::new() };
-    let answers = answers.iter().flat_map(|answer| [" ", answer.as_str()]).collect::<String>();
-    format!("{before}{time} {task} {name} {kind}: {code}{}", printable(&answers))
+    let before = if *left_out > 0 {
+        format!("… {left_out} more\n")
+    } else {
+        String::new()
+    };
+    let answers = answers
+        .iter()
+        .flat_map(|answer| [" ", answer.as_str()])
+        .collect::<String>();
+    format!(
+        "{before}{time} {task} {name} {kind}: {code}{}",
+        printable(&answers)
+    )
 }
 
 #[cfg(test)]
@@ -135,8 +175,10 @@ mod tests {
 
     #[test]
     fn output_of_dns_watch_contains_no_control_characters() {
-        let record =
-            DnsQueryRecord { answers: vec!["\x1b[31m\nforged".to_owned()], ..DnsQueryRecord::default() };
+        let record = DnsQueryRecord {
+            answers: vec!["\x1b[31m\nforged".to_owned()],
+            ..DnsQueryRecord::default()
+        };
         assert!(!format_query(&record).contains(char::is_control));
     }
 }

@@ -44,7 +44,16 @@ const FIELDS: &[(&str, &str)] = &[
     ("Encrypted", "ENCRYPTED"),
     ("Endpoint", "ENDPOINT"),
 ];
-const COLUMNS: &[&str] = &["From", "Version", "To", "Path", "RoundTrip", "MTU", "Encrypted", "Status"];
+const COLUMNS: &[&str] = &[
+    "From",
+    "Version",
+    "To",
+    "Path",
+    "RoundTrip",
+    "MTU",
+    "Encrypted",
+    "Status",
+];
 
 /// Prints what is wrong, or that nothing is. Fails if something is broken.
 pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -54,12 +63,27 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
         status::fetch(client, "diagnostics").await?
     };
     let now = Timestamp::now();
-    let problems: String = status.problems.iter().map(|it| describe_problem(it, usize::MAX, now)).collect();
+    let problems: String = status
+        .problems
+        .iter()
+        .map(|it| describe_problem(it, usize::MAX, now))
+        .collect();
     if args.paths {
-        let rows =
-            status.paths.iter().flat_map(|node| node.paths.iter().map(|path| row(node, path))).collect();
-        let list = ListArgs { format: args.format.clone(), ..ListArgs::default() };
-        Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&list, output)?;
+        let rows = status
+            .paths
+            .iter()
+            .flat_map(|node| node.paths.iter().map(|path| row(node, path)))
+            .collect();
+        let list = ListArgs {
+            format: args.format.clone(),
+            ..ListArgs::default()
+        };
+        Listing {
+            fields: FIELDS,
+            columns: COLUMNS,
+            rows,
+        }
+        .show(&list, output)?;
         problems.lines().for_each(|line| output.note(line));
     } else if let Some(format) = &args.format {
         status::print_formatted(&status, format, output)?;
@@ -67,7 +91,10 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
         output.raw(&problems)?;
         if status.broken() == 0 {
             let nodes = plural(status.paths.len() as u64, "node");
-            let paths = plural(status.paths.iter().map(|it| it.paths.len() as u64).sum(), "network path");
+            let paths = plural(
+                status.paths.iter().map(|it| it.paths.len() as u64).sum(),
+                "network path",
+            );
             output.line(&format!("Checked {nodes} and {paths}, and found no problems."))?;
         }
     }
@@ -78,7 +105,9 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
 }
 
 fn row(node: &NodePaths, path: &PeerPath) -> Row {
-    let encryption = path.encrypted.map_or("-", |agreed| if agreed { "up" } else { "down" });
+    let encryption = path
+        .encrypted
+        .map_or("-", |agreed| if agreed { "up" } else { "down" });
     let status = match path.route {
         _ if !path.problems.is_empty() => "problem",
         PathRoute::Unknown if path.round_trip == 0 => "unknown",

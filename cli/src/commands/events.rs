@@ -41,7 +41,10 @@ pub struct EventsArgs {
 pub async fn run(args: &EventsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let zone = TimeZone::system();
     let format = Format::parse(args.format.as_deref(), &zone)?;
-    let mut lines = client.http().json_lines(&path(args, Timestamp::now(), &zone)?).await?;
+    let mut lines = client
+        .http()
+        .json_lines(&path(args, Timestamp::now(), &zone)?)
+        .await?;
     let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let event = tokio::select! {
@@ -120,12 +123,23 @@ fn line(event: &Event, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(i128::from(event.time_nano)).unwrap_or_default();
     let time = time.to_zoned(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z" } else { "%:z" };
-    let time = time.strftime(&format!("%Y-%m-%dT%H:%M:%S.%9f{offset}")).to_string();
+    let time = time
+        .strftime(&format!("%Y-%m-%dT%H:%M:%S.%9f{offset}"))
+        .to_string();
     let attributes = &event.actor.attributes;
-    let attributes: Vec<_> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let attributes =
-        if attributes.is_empty() { String::new() } else { format!(" ({})", attributes.join(", ")) };
-    printable(&format!("{time} {} {} {}{attributes}", event.kind, event.action, event.actor.id))
+    let attributes: Vec<_> = attributes
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let attributes = if attributes.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", attributes.join(", "))
+    };
+    printable(&format!(
+        "{time} {} {} {}{attributes}",
+        event.kind, event.action, event.actor.id
+    ))
 }
 
 #[cfg(test)]
@@ -147,7 +161,10 @@ mod tests {
             "2023-11-14T22:13:20.000000001Z service update abc (name=web, replicas.new=4, replicas.old=1)"
         );
         let mut forged = event();
-        forged.actor.attributes.insert("name".to_owned(), "web\n\x1b[1mforged".to_owned());
+        forged
+            .actor
+            .attributes
+            .insert("name".to_owned(), "web\n\x1b[1mforged".to_owned());
         assert!(
             line(&forged, &TimeZone::UTC).contains("(name=web  [1mforged, "),
             "control characters in an attribute must be replaced"
@@ -159,7 +176,12 @@ mod tests {
     #[test]
     fn events_can_be_formatted_with_template_or_as_json() {
         let zone = TimeZone::UTC;
-        let shown = |format| Format::parse(Some(format), &zone).unwrap().show(&event()).unwrap();
+        let shown = |format| {
+            Format::parse(Some(format), &zone)
+                .unwrap()
+                .show(&event())
+                .unwrap()
+        };
         assert_eq!(
             shown("{{.Type}} {{.Actor.Attributes.name}} {{.Scope}} {{.Time}}"),
             "service web swarm 1700000000"
@@ -182,10 +204,16 @@ mod tests {
             path(&args, now, &TimeZone::UTC).unwrap(),
             "/events?audit=1&filters=%7B%22type%22%3A%5B%22service%22%5D%7D&since=1799999400.000000000&until=1700000000"
         );
-        let wrong = EventsArgs { since: Some("soon".to_owned()), ..args };
+        let wrong = EventsArgs {
+            since: Some("soon".to_owned()),
+            ..args
+        };
         let usage_error = path(&wrong, now, &TimeZone::UTC).unwrap_err();
         assert_eq!(
-            (usage_error.exit_status(), usage_error.to_string().contains("--since: invalid time \"soon\"")),
+            (
+                usage_error.exit_status(),
+                usage_error.to_string().contains("--since: invalid time \"soon\"")
+            ),
             (64, true)
         );
     }

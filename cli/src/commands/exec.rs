@@ -20,7 +20,12 @@ pub struct ExecArgs {
     #[arg(value_name = "CONTAINER")]
     container: String,
     /// Command to run, followed by its arguments
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(
+        required = true,
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "COMMAND"
+    )]
     command: Vec<String>,
     #[command(flatten)]
     process: ProcessFlags,
@@ -28,7 +33,9 @@ pub struct ExecArgs {
 
 /// Runs the command in the container and returns its exit status, or 0 with `--detach`.
 pub async fn run(args: &ExecArgs, client: &Client, output: &mut Output) -> Result<u8, CliError> {
-    let id = client.create_exec(&args.container, &request(args.command.clone(), &args.process)?).await?;
+    let id = client
+        .create_exec(&args.container, &request(args.command.clone(), &args.process)?)
+        .await?;
     start(&id, &args.process, client, output).await
 }
 
@@ -58,13 +65,19 @@ pub(super) async fn start(
 ) -> Result<u8, CliError> {
     let console_size = terminal::size().filter(|_| process.tty);
     let path = format!("/exec/{id}/start");
-    let start = ExecStart { detach: process.detach, tty: process.tty, console_size };
+    let start = ExecStart {
+        detach: process.detach,
+        tty: process.tty,
+        console_size,
+    };
     if process.detach {
         client.http().post::<serde_json::Value>(&path, &start).await?;
         return Ok(0);
     }
     let connection = client.http().upgrade(&path, &start).await?;
-    process.relay_streams(connection, &format!("/exec/{id}/resize"), client, output).await?;
+    process
+        .relay_streams(connection, &format!("/exec/{id}/resize"), client, output)
+        .await?;
     let status = client.exec(id).await?.exit_code.unwrap_or(1);
     Ok(u8::try_from(status).unwrap_or(u8::MAX))
 }

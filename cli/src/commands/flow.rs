@@ -108,13 +108,38 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 
 /// The default columns with `--since`.
-const PAST_COLUMNS: &[&str] = &["Time", "Node", "Event", "Source", "Destination", "Service", "Reason"];
+const PAST_COLUMNS: &[&str] = &[
+    "Time",
+    "Node",
+    "Event",
+    "Source",
+    "Destination",
+    "Service",
+    "Reason",
+];
 
 /// The default columns with `--rtt`.
-const RTT_COLUMNS: &[&str] = &["Node", "Source", "Destination", "Service", "State", "RTT", "Retransmissions"];
+const RTT_COLUMNS: &[&str] = &[
+    "Node",
+    "Source",
+    "Destination",
+    "Service",
+    "State",
+    "RTT",
+    "Retransmissions",
+];
 
-const COLUMNS: &[&str] =
-    &["Node", "Source", "Destination", "Backend", "Service", "State", "Idle", "Sent", "Received"];
+const COLUMNS: &[&str] = &[
+    "Node",
+    "Source",
+    "Destination",
+    "Backend",
+    "Service",
+    "State",
+    "Idle",
+    "Sent",
+    "Received",
+];
 
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -147,7 +172,12 @@ async fn list(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(),
         None if args.rtt => RTT_COLUMNS,
         None => COLUMNS,
     };
-    Listing { fields: FIELDS, columns, rows }.show(&args.list, output)
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows,
+    }
+    .show(&args.list, output)
 }
 
 /// A stream of flows from the daemon.
@@ -162,10 +192,16 @@ impl Flows {
     async fn open(client: &Client, local: bool, filters: &Filters, resource: &str) -> Result<Self, CliError> {
         let info = client.info().await?;
         let node = (local || !info.swarm.control_available).then_some(info.name);
-        let path = if node.is_some() { "/mesh/v1" } else { "/mesh/v1/cluster" };
+        let path = if node.is_some() {
+            "/mesh/v1"
+        } else {
+            "/mesh/v1/cluster"
+        };
         let target = format!("{path}/{resource}filters={}", percent_encode(&filters.to_json()));
         match client.http().json_lines(&target).await {
-            Err(CliError::Daemon { status: 400, message, .. }) => Err(CliError::Usage(message)),
+            Err(CliError::Daemon {
+                status: 400, message, ..
+            }) => Err(CliError::Usage(message)),
             lines => Ok(Self { lines: lines?, node }),
         }
     }
@@ -190,7 +226,12 @@ impl Flows {
 fn row(flow: Flow) -> Row {
     let seconds = i64::try_from(flow.idle / 1_000_000_000 * 1_000_000_000).unwrap_or(i64::MAX);
     let caller = short_task_name(&flow.caller_task).to_owned();
-    let source = if caller.is_empty() { flow.client.trim_end_matches(":0") } else { &caller }.to_owned();
+    let source = if caller.is_empty() {
+        flow.client.trim_end_matches(":0")
+    } else {
+        &caller
+    }
+    .to_owned();
     let destination = format!("{}/{}", flow.frontend.trim_end_matches(":0"), flow.protocol);
     let cells = [
         flow.client,
@@ -211,7 +252,8 @@ fn row(flow: Flow) -> Row {
         flow.caller,
         caller,
         short_duration(flow.rtt),
-        flow.retransmissions.map_or_else(|| "-".to_owned(), |count| count.to_string()),
+        flow.retransmissions
+            .map_or_else(|| "-".to_owned(), |count| count.to_string()),
         flow.time,
         flow.event,
         flow.reason,
@@ -222,15 +264,29 @@ fn row(flow: Flow) -> Row {
 }
 
 async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let filters = ListArgs { filters: args.filters.clone(), ..ListArgs::default() }.filters();
-    let template =
-        args.format.as_deref().filter(|format| *format != "json").map(Template::parse).transpose()?;
-    let resource = if args.requests { "requests?" } else { "flows?follow=1&" };
+    let filters = ListArgs {
+        filters: args.filters.clone(),
+        ..ListArgs::default()
+    }
+    .filters();
+    let template = args
+        .format
+        .as_deref()
+        .filter(|format| *format != "json")
+        .map(Template::parse)
+        .transpose()?;
+    let resource = if args.requests {
+        "requests?"
+    } else {
+        "flows?follow=1&"
+    };
     let mut flows = Flows::open(client, args.local, &filters, resource).await?;
     while let Some(flow) = flows.next(output).await? {
         output.raw(&format_flow(&flow, args.format.is_some(), template.as_ref())?)?;
     }
-    Err(CliError::Failed("meshd closed the flow stream; run the command again to resume".to_owned()))
+    Err(CliError::Failed(
+        "meshd closed the flow stream; run the command again to resume".to_owned(),
+    ))
 }
 
 fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Result<String, CliError> {
@@ -240,8 +296,13 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
         (None, true) => format!("{value}\n"),
         (None, false) if flow.event == "request" => printable(&format_request(flow)) + "\n",
         (None, false) => {
-            let [caller, service] = [short_task_name(&flow.caller_task), &flow.service]
-                .map(|name| if name.is_empty() { String::new() } else { format!(" ({name})") });
+            let [caller, service] = [short_task_name(&flow.caller_task), &flow.service].map(|name| {
+                if name.is_empty() {
+                    String::new()
+                } else {
+                    format!(" ({name})")
+                }
+            });
             format!(
                 "{} {} {:<7} {} {}{caller} -> {} -> {}{service}{}\n",
                 flow.time,
@@ -258,18 +319,33 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
 }
 
 fn format_request(flow: &Flow) -> String {
-    let Flow { time, node, frontend, method, path, .. } = flow;
+    let Flow {
+        time,
+        node,
+        frontend,
+        method,
+        path,
+        ..
+    } = flow;
     let caller = match flow.caller_task.as_str() {
         "" => format!("{} ({})", flow.client, flow.caller),
         task => short_task_name(task).to_owned(),
     };
-    let task = if flow.task.is_empty() { "no task" } else { short_task_name(&flow.task) };
+    let task = if flow.task.is_empty() {
+        "no task"
+    } else {
+        short_task_name(&flow.task)
+    };
     let status = match (flow.grpc_status.as_str(), flow.status) {
         ("", 0) => "cancelled".to_owned(),
         ("", status) => status.to_string(),
         (status, _) => status.to_owned(),
     };
-    let retries = if flow.retries == 0 { String::new() } else { format!(" retries={}", flow.retries) };
+    let retries = if flow.retries == 0 {
+        String::new()
+    } else {
+        format!(" retries={}", flow.retries)
+    };
     let duration = short_duration(flow.duration);
     format!("{time} {node} {caller} -> {frontend} ({task}) {method} {path} {status} {duration}{retries}")
 }

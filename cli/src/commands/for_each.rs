@@ -28,5 +28,9 @@ where
             }
         }
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }

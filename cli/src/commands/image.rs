@@ -75,7 +75,15 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Save(args) => save::run(&args, client, output).await,
         Verb::Tag { source, target } => client.tag_image(&source, &target).await,
         Verb::Inspect(args) => {
-            inspect("images", "image", &args.images, args.format.as_deref(), client, output).await
+            inspect(
+                "images",
+                "image",
+                &args.images,
+                args.format.as_deref(),
+                client,
+                output,
+            )
+            .await
         }
         Verb::Rm(args) => rm::run(&args, client, output).await,
         Verb::Prune(args) => prune::run(&args, client, output).await,

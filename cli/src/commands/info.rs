@@ -22,7 +22,9 @@ pub struct InfoArgs {
 /// Prints information about the node.
 pub async fn run(args: &InfoArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let info = client.info().await?;
-    let Some(format) = &args.format else { return Ok(output.raw(&pretty(&info))?) };
+    let Some(format) = &args.format else {
+        return Ok(output.raw(&pretty(&info))?);
+    };
     let value = serde_json::to_value(&info).map_err(|error| CliError::Output(error.into()))?;
     Ok(output.line(&formatted::<SystemInfo>(format, &value)?)?)
 }
@@ -86,17 +88,29 @@ fn swarm(swarm: &SwarmInfo) -> Vec<String> {
 fn dataplane(usage: &MapUsage) -> Vec<String> {
     let mut lines = vec![
         "Dataplane:".to_owned(),
-        format!(" Virtual IPs: {} ({})", usage.vips, plural(usage.vip_backends, "backend")),
+        format!(
+            " Virtual IPs: {} ({})",
+            usage.vips,
+            plural(usage.vip_backends, "backend")
+        ),
         format!(
             " Published Ports: {} ({})",
             usage.published_ports,
             plural(usage.published_backends, "backend")
         ),
-        format!(" Endpoints: {} local, {} remote", usage.local_endpoints, usage.remote_endpoints),
+        format!(
+            " Endpoints: {} local, {} remote",
+            usage.local_endpoints, usage.remote_endpoints
+        ),
         format!(" eBPF Map Memory: {}", human_size(usage.map_bytes)),
         " Flow Entries:".to_owned(),
     ];
-    lines.extend(usage.flow_tables.iter().map(|it| format!("  {}: {} of {}", it.name, it.entries, it.limit)));
+    lines.extend(
+        usage
+            .flow_tables
+            .iter()
+            .map(|it| format!("  {}: {} of {}", it.name, it.entries, it.limit)),
+    );
     lines
 }
 
@@ -105,35 +119,70 @@ fn settings(cluster: &Swarm) -> Vec<String> {
     vec![
         format!(" Default Address Pool: {}", cluster.default_addr_pool.join("  ")),
         format!(" SubnetSize: {}", cluster.subnet_size),
-        format!(" Gateway Subnet: {}", spec.labels.get(GATEWAY_SUBNET).map_or("none", String::as_str)),
+        format!(
+            " Gateway Subnet: {}",
+            spec.labels.get(GATEWAY_SUBNET).map_or("none", String::as_str)
+        ),
         format!(" Data Path Port: {}", cluster.data_path_port),
         format!(" Encryption: {}", cluster.encryption.stage),
-        format!(" IPv6: {}", spec.labels.get(mesh_api::label::IPV6).map_or("off", String::as_str)),
+        format!(
+            " IPv6: {}",
+            spec.labels
+                .get(mesh_api::label::IPV6)
+                .map_or("off", String::as_str)
+        ),
         " Orchestration:".to_owned(),
         format!(
             "  Task History Retention Limit: {}",
-            spec.orchestration.task_history_retention_limit.unwrap_or_default()
+            spec.orchestration
+                .task_history_retention_limit
+                .unwrap_or_default()
         ),
         " Raft:".to_owned(),
         format!("  Snapshot Interval: {}", spec.raft.snapshot_interval),
-        format!("  Number of Old Snapshots to Retain: {}", spec.raft.keep_old_snapshots.unwrap_or_default()),
+        format!(
+            "  Number of Old Snapshots to Retain: {}",
+            spec.raft.keep_old_snapshots.unwrap_or_default()
+        ),
         format!("  Heartbeat Tick: {}", spec.raft.heartbeat_tick),
         format!("  Election Tick: {}", spec.raft.election_tick),
         " Dispatcher:".to_owned(),
-        format!("  Heartbeat Period: {}", go_duration(spec.dispatcher.heartbeat_period)),
-        format!("  Replace Tasks After: {} without a heartbeat", replace_after(spec)),
+        format!(
+            "  Heartbeat Period: {}",
+            go_duration(spec.dispatcher.heartbeat_period)
+        ),
+        format!(
+            "  Replace Tasks After: {} without a heartbeat",
+            replace_after(spec)
+        ),
         " CA Configuration:".to_owned(),
-        format!("  Expiry Duration: {}", go_duration(spec.ca_config.node_cert_expiry)),
+        format!(
+            "  Expiry Duration: {}",
+            go_duration(spec.ca_config.node_cert_expiry)
+        ),
         format!("  Force Rotate: {}", spec.ca_config.force_rotate),
-        format!(" Autolock Managers: {}", spec.encryption_config.auto_lock_managers.unwrap_or_default()),
-        format!(" Root Rotation In Progress: {}", cluster.root_rotation_in_progress),
+        format!(
+            " Autolock Managers: {}",
+            spec.encryption_config.auto_lock_managers.unwrap_or_default()
+        ),
+        format!(
+            " Root Rotation In Progress: {}",
+            cluster.root_rotation_in_progress
+        ),
     ]
 }
 
 /// Formats the cluster setting for how long a node may go without a heartbeat before its tasks are replaced.
 fn replace_after(spec: &SwarmSpec) -> String {
     let labels = Parsed::<ClusterValues>::from(spec.labels.clone());
-    go_duration(labels.parsed().replace_after.as_nanos().try_into().unwrap_or(i64::MAX))
+    go_duration(
+        labels
+            .parsed()
+            .replace_after
+            .as_nanos()
+            .try_into()
+            .unwrap_or(i64::MAX),
+    )
 }
 
 #[cfg(test)]
@@ -158,12 +207,18 @@ mod tests {
             ncpu: 2,
             mem_total: 1 << 30,
             name: "n1".to_owned(),
-            swarm: SwarmInfo { local_node_state: "inactive".to_owned(), ..SwarmInfo::default() },
+            swarm: SwarmInfo {
+                local_node_state: "inactive".to_owned(),
+                ..SwarmInfo::default()
+            },
             ..SystemInfo::default()
         };
         let text = pretty(&info);
         assert!(text.contains("\nSwarm: inactive\nDefault Runtime: \n"), "{text}");
-        assert!(text.ends_with("CPUs: 2\nTotal Memory: 1GiB\nName: n1\n"), "{text}");
+        assert!(
+            text.ends_with("CPUs: 2\nTotal Memory: 1GiB\nName: n1\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -174,7 +229,11 @@ mod tests {
             ..SwarmInfo::default()
         };
         let warning = "WARNING: this manager cannot accept writes: no space left";
-        let info = SystemInfo { swarm, warnings: vec![warning.to_owned()], ..SystemInfo::default() };
+        let info = SystemInfo {
+            swarm,
+            warnings: vec![warning.to_owned()],
+            ..SystemInfo::default()
+        };
         let text = pretty(&info);
         assert!(
             text.contains(
@@ -182,6 +241,9 @@ mod tests {
             ),
             "{text}"
         );
-        assert!(text.ends_with("\nWARNING: this manager cannot accept writes: no space left\n"), "{text}");
+        assert!(
+            text.ends_with("\nWARNING: this manager cannot accept writes: no space left\n"),
+            "{text}"
+        );
     }
 }

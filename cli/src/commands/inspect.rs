@@ -42,7 +42,11 @@ pub struct InspectArgs {
 /// Looks up each name in the collections of [`TYPES`] and prints the first match.
 pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let is_wanted = |kind: &str| args.kind.as_ref().is_none_or(|wanted| wanted == kind);
-    let collections: Vec<_> = TYPES.iter().filter(|(kind, _)| is_wanted(kind)).map(|(_, it)| *it).collect();
+    let collections: Vec<_> = TYPES
+        .iter()
+        .filter(|(kind, _)| is_wanted(kind))
+        .map(|(_, it)| *it)
+        .collect();
     let find = async |reference: &str| {
         for collection in &collections {
             match client.inspect(collection, reference).await {
@@ -53,7 +57,10 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
                 found => return Ok((*collection, found?)),
             }
         }
-        Err(CliError::NoSuch { kind: "object", name: reference.to_owned() })
+        Err(CliError::NoSuch {
+            kind: "object",
+            name: reference.to_owned(),
+        })
     };
     show(&args.objects, args.format.as_deref(), find, output).await
 }
@@ -74,7 +81,13 @@ pub async fn inspect(
         let is_local = matches!(kind, "container" | "image" | "volume");
         Ok((
             collection,
-            found.map_err(|error| if is_local { error } else { error.or_no_such(kind, reference) })?,
+            found.map_err(|error| {
+                if is_local {
+                    error
+                } else {
+                    error.or_no_such(kind, reference)
+                }
+            })?,
         ))
     };
     show(references, format, find, output).await
@@ -88,7 +101,10 @@ async fn show<'a>(
     find: impl AsyncFn(&str) -> Result<(&'a str, Value), CliError>,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let template = format.filter(|format| *format != "json").map(Template::parse).transpose()?;
+    let template = format
+        .filter(|format| *format != "json")
+        .map(Template::parse)
+        .transpose()?;
     let mut found = Vec::new();
     let mut failed = false;
     for reference in references {
@@ -114,7 +130,11 @@ async fn show<'a>(
         }
         (None, None) => output.json(&found.into_iter().map(|(_, value)| value).collect())?,
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Renders `object` with `template`. `collection`, such as `containers` or `images`, determines the object's API type.

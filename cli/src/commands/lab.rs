@@ -9,7 +9,9 @@ pub use mesh_lab::cli::LabArgs;
 
 /// Runs a `meshctl lab` subcommand and returns its exit status. `lab` is the value of `meshctl --name`.
 pub fn run(args: LabArgs, lab: &str, output: &mut Output) -> Result<u8, CliError> {
-    let name = lab.parse().map_err(|error: NameError| CliError::Usage(error.to_string()))?;
+    let name = lab
+        .parse()
+        .map_err(|error: NameError| CliError::Usage(error.to_string()))?;
     mesh_lab::cli::run(args, name, output).map_err(|error| match error {
         error if error.is_usage() => CliError::Usage(error.to_string()),
         error => CliError::Failed(error.to_string()),

@@ -48,16 +48,26 @@ pub async fn run(args: LoginArgs, client: &Client, output: &mut Output) -> Resul
     };
     let password = match args.password {
         Some(password) => password,
-        None if args.password_stdin => {
-            io::read_to_string(io::stdin())?.trim_end_matches(['\r', '\n']).to_owned()
-        }
+        None if args.password_stdin => mesh_text::read(io::stdin())
+            .and_then(mesh_text::intact)?
+            .trim_end_matches(['\r', '\n'])
+            .to_owned(),
         None => read_secret("Password: ", output)?,
     };
-    let login = Login { username, password, registry: args.server, ..Login::default() };
+    let login = Login {
+        username,
+        password,
+        registry: args.server,
+        ..Login::default()
+    };
     client.check_login(&login).await?;
     let file = ConfigFile::of_user();
-    file.store(&login).map_err(|error| CliError::Failed(error.to_string()))?;
-    output.note(&format!("WARNING! Your password is stored unencrypted in {}.", file.path().display()));
+    file.store(&login)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
+    output.note(&format!(
+        "WARNING! Your password is stored unencrypted in {}.",
+        file.path().display()
+    ));
     Ok(output.line("Login Succeeded")?)
 }
 
@@ -65,7 +75,11 @@ pub async fn run(args: LoginArgs, client: &Client, output: &mut Output) -> Resul
 pub fn log_out(args: &LogoutArgs, output: &mut Output) -> Result<(), CliError> {
     let known = ConfigFile::of_user().remove(&args.server);
     let known = known.map_err(|error| CliError::Failed(error.to_string()))?;
-    let done = if known { "Removing login credentials for" } else { "Not logged in to" };
+    let done = if known {
+        "Removing login credentials for"
+    } else {
+        "Not logged in to"
+    };
     Ok(output.line(&format!("{done} {}", args.server))?)
 }
 

@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::frames::FrameKind;
-use mesh_api::engine::task::Task;
 
 use crate::client::{Client, percent_encode};
 use crate::error::CliError;
@@ -58,7 +57,13 @@ pub struct LogFlags {
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Number of lines to show from the end of the logs of each task
-    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", allow_negative_numbers = true)]
+    #[arg(
+        short = 'n',
+        long,
+        value_name = "LINES",
+        default_value = "all",
+        allow_negative_numbers = true
+    )]
     tail: String,
     /// Show timestamps
     #[arg(short, long)]
@@ -80,7 +85,11 @@ pub struct LogFlags {
 impl LogFlags {
     /// Returns the API path for the logs of the stack, service or task at `object`, ready for further query parameters.
     pub fn path(&self, object: &str) -> String {
-        format!("{object}/logs?details={}&retained={}&", !self.raw, self.since.is_some())
+        format!(
+            "{object}/logs?details={}&slots=true&retained={}&",
+            !self.raw,
+            self.since.is_some()
+        )
     }
 }
 
@@ -92,7 +101,9 @@ pub async fn run(args: &LogsArgs, client: &Client, output: &mut Output) -> Resul
     let target = match find_logs_path(args, client).await {
         // Fall back to treating the target as a container. Status 404 means that it is not a service or task. Status
         // 503 means that the node cannot look up services and tasks, for example because it is a worker.
-        Err(CliError::Daemon { status: 404 | 503, .. }) => container_logs_path(args),
+        Err(CliError::Daemon {
+            status: 404 | 503, ..
+        }) => container_logs_path(args),
         found => found?,
     };
     print(&args.flags, &target, client, output).await
@@ -103,7 +114,10 @@ pub async fn run_for_service(args: &LogsArgs, client: &Client, output: &mut Outp
     if args.flags.previous {
         return previous::run(args, client, output).await;
     }
-    let missing = || CliError::NoSuch { kind: "task or service", name: args.target.clone() };
+    let missing = || CliError::NoSuch {
+        kind: "task or service",
+        name: args.target.clone(),
+    };
     let printed = match find_logs_path(args, client).await {
         Err(error) if error.is_not_found() && args.target.contains('.') => {
             print(&args.flags, &container_logs_path(args), client, output).await
@@ -117,18 +131,28 @@ pub async fn run_for_service(args: &LogsArgs, client: &Client, output: &mut Outp
 /// Returns the last lines of a task's output, for an error report. Returns fewer lines or none if the task's node does
 /// not deliver them in time.
 pub async fn last_lines(task_id: &str, client: &Client) -> Vec<String> {
-    let path =
-        format!("/tasks/{}/logs?frames=1&stdout=1&stderr=1&tail={EXCERPT_LINES}", percent_encode(task_id));
+    let path = format!(
+        "/tasks/{}/logs?frames=1&stdout=1&stderr=1&tail={EXCERPT_LINES}",
+        percent_encode(task_id)
+    );
     let mut text = Vec::new();
     let read = async {
         let mut frames = client.http().frames(&path).await.ok()?;
-        while let Some((_, part)) = frames.next().await.ok()?.filter(|(kind, _)| *kind != FrameKind::Error) {
+        while let Some((_, part)) = frames
+            .next()
+            .await
+            .ok()?
+            .filter(|(kind, _)| *kind != FrameKind::Error)
+        {
             text.extend_from_slice(&part);
         }
         Some(())
     };
     let _ = tokio::time::timeout(EXCERPT_TIMEOUT, read).await;
-    String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()
+    String::from_utf8_lossy(&text)
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Prints the logs from the API path `target` until they end or the user presses Ctrl-C. With `--follow`, a lost
@@ -139,7 +163,12 @@ pub async fn print(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let mut reader = Reader { args, client, prefixes: BTreeMap::new(), last: None };
+    let mut reader = Reader {
+        args,
+        client,
+        prefixes: BTreeMap::new(),
+        last: None,
+    };
     let read = async {
         loop {
             match reader.read(target, output).await {
@@ -168,7 +197,10 @@ fn container_logs_path(args: &LogsArgs) -> String {
 async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliError> {
     let name = percent_encode(&args.target);
     let of = async |kind: &str| {
-        let found = client.http().get::<serde_json::Value>(&format!("/{kind}/{name}")).await;
+        let found = client
+            .http()
+            .get::<serde_json::Value>(&format!("/{kind}/{name}"))
+            .await;
         found.map(|_| args.flags.path(&format!("/{kind}/{name}")))
     };
     let found = match of("services").await {
@@ -177,7 +209,9 @@ async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliE
     };
     match (
         found,
-        args.target.split_once('.').filter(|(service, slot)| !service.is_empty() && !slot.is_empty()),
+        args.target
+            .split_once('.')
+            .filter(|(service, slot)| !service.is_empty() && !slot.is_empty()),
     ) {
         (Err(error), Some((service, slot))) if error.is_not_found() && args.flags.since.is_some() => {
             let service = client.service(service).await?.id;
@@ -193,7 +227,11 @@ async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliE
 
 /// Returns the slot that the `SLOT` of `SERVICE.SLOT` names. That is a number, or for a global service a node's ID.
 async fn find_slot(slot: &str, client: &Client) -> Result<String, CliError> {
-    Ok(if slot.parse::<u64>().is_ok() { slot.to_owned() } else { client.node(slot).await?.id })
+    Ok(if slot.parse::<u64>().is_ok() {
+        slot.to_owned()
+    } else {
+        client.node(slot).await?.id
+    })
 }
 
 struct Reader<'a> {
@@ -207,7 +245,10 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     async fn read(&mut self, target: &str, output: &mut Output) -> Result<(), CliError> {
-        let path = format!("{target}frames=1&timestamps=1&stdout=1&stderr=1{}", self.parameters()?);
+        let path = format!(
+            "{target}frames=1&timestamps=1&stdout=1&stderr=1{}",
+            self.parameters()?
+        );
         let mut frames = self.client.http().frames(&path).await?;
         let details = target.contains("details=true");
         while let Some((kind, text)) = frames.next().await? {
@@ -215,10 +256,7 @@ impl Reader<'_> {
                 return Err(CliError::Failed(String::from_utf8_lossy(&text).into_owned()));
             }
             let line = self.line(&text, details).await?;
-            match kind {
-                FrameKind::Stderr => output.error_bytes(&line)?,
-                _ => output.bytes(&line)?,
-            }
+            output.log(&line, kind == FrameKind::Stderr)?;
         }
         Ok(())
     }
@@ -234,14 +272,26 @@ impl Reader<'_> {
             // After a reconnect, resume just after the last line received.
             (Some(last), _) => {
                 let next = last.saturating_add(Duration::from_nanos(1)).unwrap_or(last);
-                (format!("&since={}.{:09}", next.as_second(), next.subsec_nanosecond()), "all")
+                (
+                    format!("&since={}.{:09}", next.as_second(), next.subsec_nanosecond()),
+                    "all",
+                )
             }
             (None, Some(since)) => (time("since", since)?, self.args.tail.as_str()),
             (None, None) => (String::new(), self.args.tail.as_str()),
         };
-        let until = self.args.until.as_deref().map(|until| time("until", until)).transpose()?;
+        let until = self
+            .args
+            .until
+            .as_deref()
+            .map(|until| time("until", until))
+            .transpose()?;
         let until = until.unwrap_or_default();
-        Ok(format!("{since}{until}&tail={}&follow={}", percent_encode(tail), self.args.follow))
+        Ok(format!(
+            "{since}{until}&tail={}&follow={}",
+            percent_encode(tail),
+            self.args.follow
+        ))
     }
 
     /// Formats a log line from the daemon for printing, and saves its timestamp in `self.last`. `text` is
@@ -250,7 +300,11 @@ impl Reader<'_> {
         let mut parts = text.splitn(if details { 3 } else { 2 }, |byte| *byte == b' ');
         let time = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
         self.last = time.parse().ok().or(self.last);
-        let mut line = if self.args.timestamps { format!("{time} ").into_bytes() } else { Vec::new() };
+        let mut line = if self.args.timestamps {
+            format!("{time} ").into_bytes()
+        } else {
+            Vec::new()
+        };
         if details {
             let context = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
             line.extend_from_slice(self.prefix(&context).await?.as_bytes());
@@ -263,7 +317,9 @@ impl Reader<'_> {
     /// `web.1.vuh3oml1eytb@n2    | `.
     async fn prefix(&mut self, context: &str) -> Result<String, CliError> {
         let value = |key: &str| {
-            let found = context.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
+            let found = context
+                .split(',')
+                .find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
             found.unwrap_or_default().to_owned()
         };
         let id = value("com.docker.swarm.task.id");
@@ -274,21 +330,29 @@ impl Reader<'_> {
         let prefix = if self.args.no_resolve {
             format!("{id}@{node}    | ")
         } else {
-            // The daemon sends the slot of a task that can no longer be inspected.
-            let slot = match value("slot") {
-                slot if slot.is_empty() => {
-                    self.client.http().get::<Task>(&format!("/tasks/{id}")).await?.slot_name()
-                }
-                slot => slot,
-            };
+            // Do not inspect the task, because it may have left the task history since the daemon read this line.
+            let slot = value("slot");
             let service_id = value("com.docker.swarm.service.id");
-            let service = self.client.service(&service_id).await.map(|service| service.spec.name);
+            let service = self
+                .client
+                .service(&service_id)
+                .await
+                .map(|service| service.spec.name);
             let hostname = self.hostname(&node).await;
-            let id = if self.args.no_trunc { id.clone() } else { short_id(&id) };
-            let id = if self.args.no_task_ids { String::new() } else { format!(".{id}") };
+            let id = if self.args.no_trunc {
+                id.clone()
+            } else {
+                short_id(&id)
+            };
+            let id = if self.args.no_task_ids {
+                String::new()
+            } else {
+                format!(".{id}")
+            };
             format!("{}.{slot}{id}@{hostname}    | ", service.unwrap_or(service_id))
         };
-        self.prefixes.insert(value("com.docker.swarm.task.id"), prefix.clone());
+        self.prefixes
+            .insert(value("com.docker.swarm.task.id"), prefix.clone());
         Ok(prefix)
     }
 

@@ -10,7 +10,9 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::map::{MapEdge, MethodTraffic, ServiceMap, Skew, TaskTraffic};
 use mesh_api::percent_encode;
 use mesh_map::dashboard::Dashboard;
-use mesh_map::summary::{NOT_MEASURED, STATUS_CODES_NOTE, Summary, has_only_status_codes, request_cells};
+use mesh_map::summary::{
+    NOT_MEASURED, STATUS_CODES_NOTE, Summary, has_only_status_codes, or_unmeasured, request_cells,
+};
 use mesh_map::{Daemon, export, learn, terminal};
 
 use crate::client::Client;
@@ -90,7 +92,10 @@ pub struct LearnArgs {
 struct Period(Option<u32>);
 
 fn period(text: &str) -> Result<Period, String> {
-    match units::duration(text).ok().and_then(|nanos| u32::try_from(nanos / 1_000_000_000).ok()) {
+    match units::duration(text)
+        .ok()
+        .and_then(|nanos| u32::try_from(nanos / 1_000_000_000).ok())
+    {
         _ if text == "all" => Ok(Period(None)),
         Some(seconds @ 1..=3600) => Ok(Period(Some(seconds))),
         _ => Err("expected a duration from 1s to 1h, such as 15m, or 'all'".to_owned()),
@@ -102,7 +107,8 @@ impl Period {
     fn path(self) -> String {
         format!(
             "/mesh/v1/map?since={}",
-            self.0.map_or_else(|| "all".to_owned(), |seconds| format!("{seconds}s"))
+            self.0
+                .map_or_else(|| "all".to_owned(), |seconds| format!("{seconds}s"))
         )
     }
 
@@ -111,14 +117,19 @@ impl Period {
     fn limited_to_age<'a>(self, created: impl Iterator<Item = &'a str>, now: Timestamp) -> Option<u64> {
         let age =
             |text: &str| u64::try_from(now.as_second() - text.parse::<Timestamp>().ok()?.as_second()).ok();
-        created.map(|text| age(text).unwrap_or(0)).chain(self.0.map(u64::from)).min()
+        created
+            .map(|text| age(text).unwrap_or(0))
+            .chain(self.0.map(u64::from))
+            .min()
     }
 
     fn describe(self) -> String {
         let last = |seconds| {
             format!(
                 "in the last {}",
-                go_duration(i64::from(seconds) * 1_000_000_000).replace("m0s", "m").replace("h0m", "h")
+                go_duration(i64::from(seconds) * 1_000_000_000)
+                    .replace("m0s", "m")
+                    .replace("h0m", "h")
             )
         };
         self.0.map_or_else(|| "since meshd started".to_owned(), last)
@@ -169,20 +180,27 @@ fn daemon(client: &Client) -> Daemon {
 /// and a service, selects the stack.
 async fn fetch(args: &MapArgs, client: &Client) -> Result<(String, ServiceMap), CliError> {
     let get = async |path: String| client.http().get(&path).await.map(|map| (path, map));
-    let Some(name) = &args.scope else { return get(args.since.path()).await };
+    let Some(name) = &args.scope else {
+        return get(args.since.path()).await;
+    };
     for kind in ["stack", "service"] {
         match get(format!("{}&{kind}={}", args.since.path(), percent_encode(name))).await {
             Err(error) if error.is_not_found() => {}
             result => return result,
         }
     }
-    Err(CliError::NoSuch { kind: "stack or service", name: name.clone() })
+    Err(CliError::NoSuch {
+        kind: "stack or service",
+        name: name.clone(),
+    })
 }
 
 /// Prints the service map, or shows it live.
 pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     if args.watch && !(output.interactive && crate::terminal::stdin_is_terminal()) {
-        return Err(CliError::Usage("--watch needs a terminal; use --format json in a script".to_owned()));
+        return Err(CliError::Usage(
+            "--watch needs a terminal; use --format json in a script".to_owned(),
+        ));
     }
     let format = args.format.as_deref();
     if format.is_some_and(|format| {
@@ -201,9 +219,15 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
         );
         return Ok(terminal::watch(&daemon(client), &path, title).await?);
     }
-    map.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}")));
+    map.warnings
+        .iter()
+        .for_each(|warning| output.note(&format!("WARNING: {warning}")));
     // Warn if a node has observed only part of the period. Tolerate 10 s, because nodes do not start at the same time.
-    if map.edges.iter().any(|edge| edge.traffic.seconds > map.observed_seconds.saturating_add(10)) {
+    if map
+        .edges
+        .iter()
+        .any(|edge| edge.traffic.seconds > map.observed_seconds.saturating_add(10))
+    {
         let seconds = map.observed_seconds;
         output.note(&format!(
             "WARNING: a node started counting only {seconds} s ago, so some rows cover a shorter period"
@@ -219,7 +243,15 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
         Some("mermaid") => output.raw(&export::mermaid(&map.edges))?,
         _ => {
             let row = |edge: &MapEdge| {
-                let Summary { port, rate, success, p50, p99, throughput, problems } = Summary::of(edge);
+                let Summary {
+                    port,
+                    rate,
+                    success,
+                    p50,
+                    p99,
+                    throughput,
+                    problems,
+                } = Summary::of(edge);
                 let (caller, target) = (edge.caller.name.clone(), edge.target.name.clone());
                 Row::new(
                     FIELDS,
@@ -228,16 +260,19 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
                         target,
                         port,
                         rate,
-                        success,
-                        p50,
-                        p99,
+                        or_unmeasured(success),
+                        or_unmeasured(p50),
+                        or_unmeasured(p99),
                         throughput,
                         edge.traffic.open.to_string(),
                         problems,
                     ],
                 )
             };
-            let list = ListArgs { format: args.format.clone(), ..ListArgs::default() };
+            let list = ListArgs {
+                format: args.format.clone(),
+                ..ListArgs::default()
+            };
             let columns = &[
                 "Caller",
                 "Target",
@@ -250,8 +285,12 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
                 "Open",
                 "Problems",
             ];
-            Listing { fields: FIELDS, columns, rows: map.edges.iter().map(row).collect() }
-                .show(&list, output)?;
+            Listing {
+                fields: FIELDS,
+                columns,
+                rows: map.edges.iter().map(row).collect(),
+            }
+            .show(&list, output)?;
             if map.edges.is_empty() && list.is_table() {
                 output.note(&format!("There was no traffic {}.", args.since.describe()));
             }
@@ -278,15 +317,37 @@ fn list_tasks(tasks: &[TaskTraffic], output: &mut Output) -> Result<(), CliError
         ("Outcomes", "OUTCOMES"),
     ];
     let row = |it: &TaskTraffic| {
-        let [requests, errors, opened, open] =
-            [it.requests, it.requests.map(|_| it.server_errors), Some(it.opened), Some(it.open)]
-                .map(|count| count.map_or_else(|| NOT_MEASURED.to_owned(), |count| count.to_string()));
+        let [requests, errors, opened, open] = [
+            it.requests,
+            it.requests.map(|_| it.server_errors),
+            Some(it.opened),
+            Some(it.open),
+        ]
+        .map(|count| count.map_or_else(|| NOT_MEASURED.to_owned(), |count| count.to_string()));
         let [p50, p99, outcomes] = request_cells(it.outcomes.as_ref());
-        Row::new(FIELDS, [it.task.clone(), requests, errors, opened, open, p50, p99, outcomes])
+        Row::new(
+            FIELDS,
+            [
+                it.task.clone(),
+                requests,
+                errors,
+                opened,
+                open,
+                p50,
+                p99,
+                outcomes,
+            ],
+        )
     };
-    let columns = &["Task", "Requests", "Errors", "Opened", "Open", "P50", "P99", "Outcomes"];
-    Listing { fields: FIELDS, columns, rows: tasks.iter().map(row).collect() }
-        .show(&ListArgs::default(), output)
+    let columns = &[
+        "Task", "Requests", "Errors", "Opened", "Open", "P50", "P99", "Outcomes",
+    ];
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows: tasks.iter().map(row).collect(),
+    }
+    .show(&ListArgs::default(), output)
 }
 
 fn list_methods(methods: &[MethodTraffic], output: &mut Output) -> Result<(), CliError> {
@@ -305,12 +366,23 @@ fn list_methods(methods: &[MethodTraffic], output: &mut Output) -> Result<(), Cl
         let [p50, p99, outcomes] = request_cells(Some(&it.outcomes));
         Row::new(
             FIELDS,
-            [it.service.clone(), it.method.clone(), it.outcomes.total.to_string(), p50, p99, outcomes],
+            [
+                it.service.clone(),
+                it.method.clone(),
+                it.outcomes.total.to_string(),
+                p50,
+                p99,
+                outcomes,
+            ],
         )
     };
     let columns = &["Service", "Method", "Requests", "P50", "P99", "Outcomes"];
-    Listing { fields: FIELDS, columns, rows: methods.iter().map(row).collect() }
-        .show(&ListArgs::default(), output)
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows: methods.iter().map(row).collect(),
+    }
+    .show(&ListArgs::default(), output)
 }
 
 /// Serves the dashboard until the user presses Ctrl-C. Fails if the daemon is not a manager or the port is in use.
@@ -319,7 +391,9 @@ pub async fn dashboard(args: &DashboardArgs, client: &Client, output: &mut Outpu
     let port = args.port.unwrap_or(0);
     let bound = Dashboard::bind(daemon(client), client.http().host().to_owned(), port).await;
     let dashboard = bound.map_err(|error| {
-        CliError::Failed(format!("cannot listen on 127.0.0.1:{port}: {error}; choose another --port"))
+        CliError::Failed(format!(
+            "cannot listen on 127.0.0.1:{port}: {error}; choose another --port"
+        ))
     })?;
     output.raw(&format!("{}\n", dashboard.url()?))?;
     if !args.no_open && !open_browser(&dashboard.single_use_url()?) {
@@ -339,7 +413,12 @@ fn open_browser(url: &str) -> bool {
     let program = match variable("BROWSER") {
         Some(browser) => browser,
         None if cfg!(target_os = "macos") => "open".into(),
-        None if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some() => "xdg-open".into(),
+        None if variable("DISPLAY")
+            .or_else(|| variable("WAYLAND_DISPLAY"))
+            .is_some() =>
+        {
+            "xdg-open".into()
+        }
         None => return false,
     };
     let mut command = tokio::process::Command::new(program);
@@ -356,12 +435,23 @@ fn open_browser(url: &str) -> bool {
 
 /// Prints a Compose file with the policy labels that allow a stack's observed traffic.
 pub async fn learn(args: &LearnArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let services = client.services(&with_stack(Filters::default(), &args.stack)).await?;
+    let services = client
+        .services(&with_stack(Filters::default(), &args.stack))
+        .await?;
     if services.is_empty() {
-        return Err(CliError::NoSuch { kind: "stack", name: args.stack.clone() });
+        return Err(CliError::NoSuch {
+            kind: "stack",
+            name: args.stack.clone(),
+        });
     }
-    let map: ServiceMap =
-        client.http().get(&format!("{}&stack={}", args.since.path(), percent_encode(&args.stack))).await?;
+    let map: ServiceMap = client
+        .http()
+        .get(&format!(
+            "{}&stack={}",
+            args.since.path(),
+            percent_encode(&args.stack)
+        ))
+        .await?;
     if !map.warnings.is_empty() && !args.force {
         let warnings = map.warnings.join("; ");
         return Err(CliError::Failed(format!(
@@ -391,7 +481,10 @@ mod tests {
 
     #[test]
     fn terminal_shows_learned_notes_once() {
-        let learned = learn::Learned { file: "# note\n".to_owned(), notes: vec!["note".to_owned()] };
+        let learned = learn::Learned {
+            file: "# note\n".to_owned(),
+            notes: vec!["note".to_owned()],
+        };
         for (interactive, expected) in [(true, "# note\n"), (false, "# note\nnote\n")] {
             let buffer = SharedBuffer::default();
             let mut output = Output::to(buffer.clone(), buffer.clone());

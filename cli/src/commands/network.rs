@@ -61,7 +61,15 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Create(args) => create::run(*args, client, output).await,
         Verb::Ls(args) => ls::run(&args, client, output).await,
         Verb::Inspect(args) => {
-            inspect("networks", "network", &args.networks, args.format.as_deref(), client, output).await
+            inspect(
+                "networks",
+                "network",
+                &args.networks,
+                args.format.as_deref(),
+                client,
+                output,
+            )
+            .await
         }
         Verb::Connect(args) => connect::connect(&args, client).await,
         Verb::Disconnect(args) => connect::disconnect(&args, client).await,

@@ -88,9 +88,11 @@ async fn update_spec(
         let node = match client.node(id).await {
             // If a manager demotes itself, it can lose its connection to the leader before the response arrives. As a
             // worker, it then rejects this request, which shows that the update has been committed.
-            Err(CliError::Daemon { code: Some(ErrorCode::NotManager), .. })
-                if sent.as_ref().is_some_and(|spec: &NodeSpec| spec.role == "worker")
-                    && client.info().await?.swarm.node_id == id =>
+            Err(CliError::Daemon {
+                code: Some(ErrorCode::NotManager),
+                ..
+            }) if sent.as_ref().is_some_and(|spec: &NodeSpec| spec.role == "worker")
+                && client.info().await?.swarm.node_id == id =>
             {
                 return Ok(());
             }
@@ -102,7 +104,10 @@ async fn update_spec(
         let mut spec = node.spec;
         edit(&mut spec)?;
         match client.update_node(&node.id, node.version.index, &spec).await {
-            Err(CliError::Daemon { code: Some(ErrorCode::OutOfSequence), .. }) if attempt < MAX_ATTEMPTS => {}
+            Err(CliError::Daemon {
+                code: Some(ErrorCode::OutOfSequence),
+                ..
+            }) if attempt < MAX_ATTEMPTS => {}
             Err(CliError::Daemon { status: 503, .. }) if attempt < MAX_ATTEMPTS => sleep(RETRY_DELAY).await,
             outcome => return outcome,
         }

@@ -46,7 +46,10 @@ pub enum Verb {
         kind: Kind,
     },
     /// Remove a stored URL
-    #[command(visible_alias = "remove", after_help = "Examples:\n  meshctl notify rm heartbeat")]
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  meshctl notify rm heartbeat"
+    )]
     Rm {
         /// The purpose of the URL
         kind: Kind,
@@ -75,32 +78,60 @@ impl Kind {
     }
 }
 
-const FIELDS: &[(&str, &str)] = &[("Kind", "KIND"), ("Type", "TYPE"), ("Host", "HOST"), ("Error", "ERROR")];
+const FIELDS: &[(&str, &str)] = &[
+    ("Kind", "KIND"),
+    ("Type", "TYPE"),
+    ("Host", "HOST"),
+    ("Error", "ERROR"),
+];
 const COLUMNS: &[&str] = &["Kind", "Type", "Host", "Error"];
 
 /// Runs a `meshctl notify` command.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
     match verb {
-        Verb::Set { kind, url: Some(_), .. } => Err(CliError::Usage(format!(
+        Verb::Set {
+            kind, url: Some(_), ..
+        } => Err(CliError::Usage(format!(
             "the URL is a secret, and other users can see arguments; run `meshctl notify set {}` and paste the URL, or \
              pipe it in",
             kind.name()
         ))),
-        Verb::Set { kind: Kind::Heartbeat, webhook_type: Some(_), .. } => {
-            Err(CliError::Usage("only a webhook has a type; remove --type".to_owned()))
-        }
-        Verb::Set { kind, webhook_type, url: None } => set(kind, webhook_type, client, output).await,
+        Verb::Set {
+            kind: Kind::Heartbeat,
+            webhook_type: Some(_),
+            ..
+        } => Err(CliError::Usage(
+            "only a webhook has a type; remove --type".to_owned(),
+        )),
+        Verb::Set {
+            kind,
+            webhook_type,
+            url: None,
+        } => set(kind, webhook_type, client, output).await,
         Verb::Ls { format } => {
             let all: Vec<Receiver> = client.http().get(NOTIFICATIONS).await?;
             let rows = all
                 .into_iter()
                 .map(|it| Row::new(FIELDS, [it.kind, it.webhook_type, it.host, it.error]))
                 .collect();
-            Listing { fields: FIELDS, columns: COLUMNS, rows }
-                .show(&ListArgs { format, ..ListArgs::default() }, output)
+            Listing {
+                fields: FIELDS,
+                columns: COLUMNS,
+                rows,
+            }
+            .show(
+                &ListArgs {
+                    format,
+                    ..ListArgs::default()
+                },
+                output,
+            )
         }
         Verb::Test { kind } => {
-            client.http().post::<Value>(&format!("{}/test", kind.path()), &Value::Null).await?;
+            client
+                .http()
+                .post::<Value>(&format!("{}/test", kind.path()), &Value::Null)
+                .await?;
             Ok(output.line(&format!("The {} has accepted the test.", kind.name()))?)
         }
         Verb::Rm { kind } => {
@@ -117,7 +148,10 @@ async fn set(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let url = read_secret("URL: ", output)?;
-    let request = ReceiverRequest { url, webhook_type: webhook_type.unwrap_or_default() };
+    let request = ReceiverRequest {
+        url,
+        webhook_type: webhook_type.unwrap_or_default(),
+    };
     client.http().post::<Value>(&kind.path(), &request).await?;
     if matches!(kind, Kind::Heartbeat) {
         return Ok(output

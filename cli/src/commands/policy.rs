@@ -54,8 +54,13 @@ pub struct ExplainArgs {
     format: Option<String>,
 }
 
-const FIELDS: &[(&str, &str)] =
-    &[("Service", "SERVICE"), ("Label", "LABEL"), ("Rule", "RULE"), ("Action", "ACTION"), ("Count", "COUNT")];
+const FIELDS: &[(&str, &str)] = &[
+    ("Service", "SERVICE"),
+    ("Label", "LABEL"),
+    ("Rule", "RULE"),
+    ("Action", "ACTION"),
+    ("Count", "COUNT"),
+];
 
 /// Runs the selected subcommand of `meshctl policy`.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -73,7 +78,10 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(
         .and_then(|()| filters.check_values("action", &["allow", "audit", "deny"]))
         .map_err(|error| CliError::Usage(error.to_string()))?;
     let report: PolicyReport = client.http().get("/mesh/v1/policy").await?;
-    report.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {}", printable(warning))));
+    report
+        .warnings
+        .iter()
+        .for_each(|warning| output.note(&format!("WARNING: {}", printable(warning))));
     if report.default != "allow" {
         let mode = printable(&report.default);
         output.note(&format!(
@@ -81,16 +89,36 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(
         ));
     }
     let is_wanted = |rule: &PolicyRule| {
-        let fields = [("service", &rule.service), ("label", &rule.label), ("action", &rule.action)];
-        fields.into_iter().all(|(name, value)| filters.any(name, |wanted| wanted == value))
+        let fields = [
+            ("service", &rule.service),
+            ("label", &rule.label),
+            ("action", &rule.action),
+        ];
+        fields
+            .into_iter()
+            .all(|(name, value)| filters.any(name, |wanted| wanted == value))
     };
-    let row = |PolicyRule { service, label, rule, action, count }| {
-        let rule = if rule.is_empty() { "(other)".to_owned() } else { rule };
+    let row = |PolicyRule {
+                   service,
+                   label,
+                   rule,
+                   action,
+                   count,
+               }| {
+        let rule = if rule.is_empty() {
+            "(other)".to_owned()
+        } else {
+            rule
+        };
         Row::new(FIELDS, [service, label, rule, action, count.to_string()])
     };
     let rows = report.rules.into_iter().filter(is_wanted).map(row).collect();
-    Listing { fields: FIELDS, columns: &["Service", "Label", "Rule", "Action", "Count"], rows }
-        .show(args, output)
+    Listing {
+        fields: FIELDS,
+        columns: &["Service", "Label", "Rule", "Action", "Count"],
+        rows,
+    }
+    .show(args, output)
 }
 
 /// Runs `meshctl explain`, which checks whether a connection would succeed, and prints the result of each check. Fails
@@ -105,22 +133,40 @@ pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -
             ));
         }
     };
-    let checks: Vec<ConnectionCheck> =
-        match client.http().get(&format!("/mesh/v1/explain?source={source}&target={target}")).await {
-            Err(CliError::Daemon { status: 400, message, .. }) => return Err(CliError::Usage(message)),
-            checks => checks?,
-        };
+    let checks: Vec<ConnectionCheck> = match client
+        .http()
+        .get(&format!("/mesh/v1/explain?source={source}&target={target}"))
+        .await
+    {
+        Err(CliError::Daemon {
+            status: 400, message, ..
+        }) => return Err(CliError::Usage(message)),
+        checks => checks?,
+    };
     if args.format.is_some() {
         output.json(&serde_json::to_value(&checks).map_err(|error| CliError::Output(error.into()))?)?;
     } else {
         let width = checks.iter().map(|it| it.check.len()).fold(9, usize::max);
         let indent = checks.iter().map(|it| it.status.text().len()).fold(7, usize::max);
-        for ConnectionCheck { check, status, detail, fix } in &checks {
-            output.line(&printable(&format!("{:<indent$} {check:<width$} {detail}", status.text())))?;
+        for ConnectionCheck {
+            check,
+            status,
+            detail,
+            fix,
+        } in &checks
+        {
+            output.line(&printable(&format!(
+                "{:<indent$} {check:<width$} {detail}",
+                status.text()
+            )))?;
             if !fix.is_empty() {
                 output.line(&printable(&format!("{:<indent$} {:<width$} {fix}", "", "fix:")))?;
             }
         }
     }
-    if checks.iter().any(|check| check.status.is_failure()) { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if checks.iter().any(|check| check.status.is_failure()) {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }

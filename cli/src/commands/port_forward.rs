@@ -1,5 +1,5 @@
-//! The `meshctl port-forward` command. Each local connection uses its own connection to meshd, whose
-//! `docker/containers/port_forward.rs` defines the protocol.
+//! The `meshctl port-forward` command. Each local connection uses its own connection to meshd.
+//! `control/node/service/src/containers/port_forward.rs` defines the protocol.
 
 use std::cell::RefCell;
 use std::io;
@@ -59,8 +59,14 @@ pub struct PortForwardArgs {
 fn parse_ports(text: &str) -> Result<(u16, NonZeroU16), &'static str> {
     let text = text.strip_suffix("/tcp").unwrap_or(text);
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
-    let local = if local.is_empty() { Some(0) } else { local.parse().ok() };
-    local.zip(remote.parse().ok()).ok_or("expected TCP ports from 1 to 65535, such as 5432 or 8080:80")
+    let local = if local.is_empty() {
+        Some(0)
+    } else {
+        local.parse().ok()
+    };
+    local
+        .zip(remote.parse().ok())
+        .ok_or("expected TCP ports from 1 to 65535, such as 5432 or 8080:80")
 }
 
 /// Forwards connections until the user presses Ctrl-C. A failed connection is reported and does not end the command.
@@ -73,18 +79,31 @@ pub async fn run(args: &PortForwardArgs, client: &Client, output: &mut Output) -
         Err(error) => return Err(error),
     };
     let (task, opening) = (RefCell::new(args.target.clone()), Semaphore::new(OPENING_MAX));
-    let forwarder = Forwarder { client, service, task, opening, output: RefCell::new(output) };
+    let forwarder = Forwarder {
+        client,
+        service,
+        task,
+        opening,
+        output: RefCell::new(output),
+    };
     let (mut listeners, mut lines) = (Vec::new(), Vec::new());
     for &(local, port) in &args.ports {
         forwarder.check(port).await?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
-            CliError::Failed(format!(
-                "cannot listen on 127.0.0.1:{local}: {error}; specify another local port as LOCAL:{port}"
-            ))
-        })?;
-        lines.push(format!("Forwarding from {} to {}:{port}", listener.local_addr()?, args.target));
-        listeners
-            .push(stream::poll_fn(move |context| listener.poll_accept(context).map(|it| Some((it, port)))));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local))
+            .await
+            .map_err(|error| {
+                CliError::Failed(format!(
+                    "cannot listen on 127.0.0.1:{local}: {error}; specify another local port as LOCAL:{port}"
+                ))
+            })?;
+        lines.push(format!(
+            "Forwarding from {} to {}:{port}",
+            listener.local_addr()?,
+            args.target
+        ));
+        listeners.push(stream::poll_fn(move |context| {
+            listener.poll_accept(context).map(|it| Some((it, port)))
+        }));
     }
     forwarder.output.borrow_mut().line(&lines.join("\n"))?;
     let serving =
@@ -133,16 +152,23 @@ impl Forwarder<'_> {
                 self.note(&format!("New connections go to task {}", task.name));
             }
         }
-        Ok(format!("/mesh/v1/containers/{}/port-forward?port={port}", percent_encode(&self.task.borrow())))
+        Ok(format!(
+            "/mesh/v1/containers/{}/port-forward?port={port}",
+            percent_encode(&self.task.borrow())
+        ))
     }
 
     /// Fails unless the target runs and the user may connect to it.
     async fn check(&self, port: NonZeroU16) -> Result<(), CliError> {
         let (http, path) = (self.client.http(), format!("{}&dryRun=1", self.path(port).await?));
         match http.with_timeout(http.post::<Value>(&path, &Value::Null)).await {
-            Err(CliError::Daemon { code: Some(ErrorCode::NoSuchContainer), .. }) => {
-                Err(CliError::NoSuch { kind: "task or service", name: self.task.take() })
-            }
+            Err(CliError::Daemon {
+                code: Some(ErrorCode::NoSuchContainer),
+                ..
+            }) => Err(CliError::NoSuch {
+                kind: "task or service",
+                name: self.task.take(),
+            }),
             other => other.map(drop),
         }
     }
@@ -152,10 +178,17 @@ impl Forwarder<'_> {
         let (http, deadline) = (self.client.http(), Instant::now() + TASK_TIMEOUT);
         let _permit = self.opening.acquire().await;
         loop {
-            match http.with_timeout(async { http.attach(&self.path(port).await?).await }).await {
-                Err(CliError::Daemon { status: 404 | 409 | 503, .. } | CliError::Failed(_))
-                    if Instant::now() < deadline =>
-                {
+            match http
+                .with_timeout(async { http.attach(&self.path(port).await?).await })
+                .await
+            {
+                Err(
+                    CliError::Daemon {
+                        status: 404 | 409 | 503,
+                        ..
+                    }
+                    | CliError::Failed(_),
+                ) if Instant::now() < deadline => {
                     sleep(RETRY_DELAY).await;
                 }
                 other => return other,
@@ -193,7 +226,9 @@ async fn relay(socket: &mut TcpStream, daemon: impl Stream) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let length = from_client.read(&mut buffer).await?;
-            let written = to_daemon.write_all(&encode(FrameKind::Stdout, &buffer[..length])).await;
+            let written = to_daemon
+                .write_all(&encode(FrameKind::Stdout, &buffer[..length]))
+                .await;
             // The download must continue after a failed write, because the task may have replied before it closed.
             if written.and(to_daemon.flush().await).is_err() || length == 0 {
                 return io::Result::Ok(());
@@ -244,13 +279,20 @@ mod tests {
             ["80", "8080:80/tcp", ":80", "0:80"].map(parse),
             [80, 8080, 0, 0].map(|it| Some((it, 80)))
         );
-        assert_eq!(["", "0", "80:", "65536", "53/udp", "0.0.0.0:80:80"].map(parse), [None; 6]);
+        assert_eq!(
+            ["", "0", "80:", "65536", "53/udp", "0.0.0.0:80:80"].map(parse),
+            [None; 6]
+        );
     }
 
     #[test]
     fn task_is_kept_until_it_is_stopped() {
         let mut tasks = [1, 2].map(|slot| {
-            let mut task = Task { name: format!("db.{slot}"), slot, ..Task::default() };
+            let mut task = Task {
+                name: format!("db.{slot}"),
+                slot,
+                ..Task::default()
+            };
             (task.status.state, task.desired_state) = ("running".to_owned(), "running".to_owned());
             task
         });

@@ -43,7 +43,9 @@ impl ProcessFlags {
     /// Returns a usage error if both `--tty` and `--interactive` are set and standard input is not a terminal.
     pub fn check_terminal(&self) -> Result<(), CliError> {
         if self.tty && self.interactive && !terminal::stdin_is_terminal() {
-            return Err(CliError::Usage("the input device is not a TTY; remove the -t flag".to_owned()));
+            return Err(CliError::Usage(
+                "the input device is not a TTY; remove the -t flag".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -57,7 +59,9 @@ impl ProcessFlags {
         client: &Client,
         output: &mut Output,
     ) -> Result<(), CliError> {
-        let _raw = (self.tty && self.interactive).then(TerminalMode::raw).transpose()?;
+        let _raw = (self.tty && self.interactive)
+            .then(TerminalMode::raw)
+            .transpose()?;
         let (from, to) = tokio::io::split(TokioIo::new(connection));
         if self.interactive {
             tokio::spawn(send_input(to));
@@ -80,7 +84,10 @@ impl ProcessFlags {
         if let Some([rows, columns]) = terminal::size().filter(|_| self.tty) {
             let path = format!("{resize}?h={rows}&w={columns}");
             // Ignore a failed resize request, because the process in the container may already have exited.
-            let _ = client.http().post::<serde_json::Value>(&path, &serde_json::Value::Null).await;
+            let _ = client
+                .http()
+                .post::<serde_json::Value>(&path, &serde_json::Value::Null)
+                .await;
         }
     }
 }
@@ -124,8 +131,9 @@ async fn write_output(
             continue;
         }
         decoder.push(&chunk[..length]);
-        while let Some((kind, text)) =
-            decoder.next_frame().map_err(|error| CliError::Failed(error.to_string()))?
+        while let Some((kind, text)) = decoder
+            .next_frame()
+            .map_err(|error| CliError::Failed(error.to_string()))?
         {
             match kind {
                 FrameKind::Stdout => output.bytes(&text)?,

@@ -34,18 +34,60 @@ const FIELDS: &[(&str, &str)] = &[
 /// Runs the selected subcommand of `meshctl route`.
 pub async fn run(Verb::Ls(args): Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filters = args.filters();
-    filters.check(&["service", "host"]).map_err(|error| CliError::Usage(error.to_string()))?;
+    filters
+        .check(&["service", "host"])
+        .map_err(|error| CliError::Usage(error.to_string()))?;
     let report: RouteReport = client.http().get("/mesh/v1/routes").await?;
-    report.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {}", printable(warning))));
+    report
+        .warnings
+        .iter()
+        .for_each(|warning| output.note(&format!("WARNING: {}", printable(warning))));
     let is_wanted = |it: &RouteSummary| {
         filters.any("service", |name| *name == it.service)
-            && filters.any("host", |host| it.route.split('/').next() == Some(&host.to_ascii_lowercase()))
+            && filters.any("host", |host| {
+                it.route.split('/').next() == Some(&host.to_ascii_lowercase())
+            })
     };
-    let row = |RouteSummary { route, scheme, service, port, backends, certificate, options, status }| {
+    let row = |RouteSummary {
+                   route,
+                   scheme,
+                   service,
+                   port,
+                   backends,
+                   certificate,
+                   options,
+                   status,
+               }| {
         let (port, backends) = (port.to_string(), backends.to_string());
-        Row::new(FIELDS, [route, scheme, service, port, backends, certificate, options.join(","), status])
+        Row::new(
+            FIELDS,
+            [
+                route,
+                scheme,
+                service,
+                port,
+                backends,
+                certificate,
+                options.join(","),
+                status,
+            ],
+        )
     };
     let rows = report.routes.into_iter().filter(is_wanted).map(row).collect();
-    let columns = &["Route", "Scheme", "Service", "Port", "Backends", "Certificate", "Options", "Status"];
-    Listing { fields: FIELDS, columns, rows }.show(&args, output)
+    let columns = &[
+        "Route",
+        "Scheme",
+        "Service",
+        "Port",
+        "Backends",
+        "Certificate",
+        "Options",
+        "Status",
+    ];
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows,
+    }
+    .show(&args, output)
 }

@@ -39,9 +39,13 @@ pub enum Verb {
 
 /// Adapts a subcommand's help summary to `kind`. For example, "a secret or config" becomes "a secret".
 pub fn describe(subcommand: Command, kind: ContentKind) -> Command {
-    let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
-    let about =
-        about.replace("secrets or configs", kind.collection()).replace("secret or config", kind.name());
+    let about = subcommand
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let about = about
+        .replace("secrets or configs", kind.collection())
+        .replace("secret or config", kind.name());
     subcommand.about(about)
 }
 
@@ -59,7 +63,10 @@ pub async fn run(
         Verb::Rotate(args) => rotate::run(kind, args, client, output).await,
         Verb::Rm { names } => {
             for_each(&names, output, |name| async move {
-                client.remove_content(kind, name).await.map_err(|error| error.or_no_such(kind.name(), name))
+                client
+                    .remove_content(kind, name)
+                    .await
+                    .map_err(|error| error.or_no_such(kind.name(), name))
             })
             .await
         }

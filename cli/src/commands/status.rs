@@ -27,6 +27,9 @@ pub struct StatusArgs {
 pub const ONLY_THIS_NODE: &str =
     "Only this node was checked. Run the command on a manager to check the cluster.";
 
+/// The warning above a status that may be out of date.
+const LAST_KNOWN: &str = "This is the state that this manager last knew.";
+
 /// Maximum number of addresses of a stack, and of consequences of a problem, that `status` prints.
 const LINES_MAX: usize = 6;
 /// The indentation of the lines that follow a problem's first line.
@@ -46,9 +49,10 @@ pub async fn fetch(client: &Client, name: &str) -> Result<Status, CliError> {
         && status.cluster.is_none()
     {
         let cause = format!("not checked: {message}");
-        status
-            .problems
-            .insert(0, Problem::new(ProblemKind::Quorum, Severity::Critical, cause, "meshctl node ls"));
+        status.problems.insert(
+            0,
+            Problem::new(ProblemKind::Quorum, Severity::Critical, cause, "meshctl node ls"),
+        );
     }
     Ok(status)
 }
@@ -63,7 +67,10 @@ pub fn print_formatted(status: &Status, format: &str, output: &mut Output) -> Re
 pub fn verdict(status: &Status) -> Result<(), CliError> {
     match status.broken() {
         0 => Ok(()),
-        count => Err(CliError::Failed(format!("{} found", plural(count as u64, "problem")))),
+        count => Err(CliError::Failed(format!(
+            "{} found",
+            plural(count as u64, "problem")
+        ))),
     }
 }
 
@@ -81,16 +88,35 @@ pub async fn run(args: &StatusArgs, client: &Client, output: &mut Output) -> Res
 }
 
 fn describe(status: &Status, now: Timestamp) -> String {
-    let is_rehearsal = status.problems.iter().any(|it| it.kind == ProblemKind::Rehearsal);
-    let mut parts = Vec::from_iter(status.cluster.as_ref().map(|it| describe_cluster(it, is_rehearsal)));
+    let has_problem = |kind| status.problems.iter().any(|it| it.kind == kind);
+    let is_stale = has_problem(ProblemKind::StaleView);
+    let mut parts = Vec::from_iter(status.cluster.as_ref().map(|cluster| match &cluster.leader {
+        None => format!("Cluster: no leader. {LAST_KNOWN}\n"),
+        Some(leader) if is_stale => format!(
+            "Cluster: leader {} cannot store changes. {LAST_KNOWN}\n",
+            printable(leader)
+        ),
+        Some(leader) => describe_cluster(cluster, leader, has_problem(ProblemKind::Rehearsal)),
+    }));
     if !status.stacks.is_empty() {
-        let is_current = status.cluster.as_ref().is_some_and(|it| it.leader.is_some());
-        let header = ["STACK", "REVISION", "SERVICES", "STATE", "ADDRESSES"].map(str::to_owned).to_vec();
-        let rows = status.stacks.iter().flat_map(|stack| stack_rows(stack, is_current));
+        let is_current = !is_stale && status.cluster.as_ref().is_some_and(|it| it.leader.is_some());
+        let header = ["STACK", "REVISION", "SERVICES", "STATE", "ADDRESSES"]
+            .map(str::to_owned)
+            .to_vec();
+        let rows = status
+            .stacks
+            .iter()
+            .flat_map(|stack| stack_rows(stack, is_current));
         parts.push(table::render([header].into_iter().chain(rows)));
     }
     if !status.problems.is_empty() {
-        parts.push(status.problems.iter().map(|it| describe_problem(it, LINES_MAX, now)).collect());
+        parts.push(
+            status
+                .problems
+                .iter()
+                .map(|it| describe_problem(it, LINES_MAX, now))
+                .collect(),
+        );
     }
     if status.broken() == 0 && status.cluster.is_some() {
         parts.push("No problems.\n".to_owned());
@@ -98,11 +124,14 @@ fn describe(status: &Status, now: Timestamp) -> String {
     parts.join("\n")
 }
 
-fn describe_cluster(cluster: &ClusterSummary, is_rehearsal: bool) -> String {
-    let ClusterSummary { nodes, ready_nodes, managers, reachable_managers, .. } = cluster;
-    let Some(leader) = &cluster.leader else {
-        return "Cluster: no leader. This is the state that this manager last knew.\n".to_owned();
-    };
+fn describe_cluster(cluster: &ClusterSummary, leader: &str, is_rehearsal: bool) -> String {
+    let ClusterSummary {
+        nodes,
+        ready_nodes,
+        managers,
+        reachable_managers,
+        ..
+    } = cluster;
     let webhook = match (cluster.has_webhook, is_rehearsal) {
         (true, false) => "on",
         (true, true) => "paused",
@@ -124,16 +153,27 @@ fn stack_rows(stack: &StackSummary, is_current: bool) -> Vec<Vec<String>> {
         None => "ok".to_owned(),
     };
     let more = stack.addresses.len().saturating_sub(LINES_MAX);
-    let mut addresses =
-        stack.addresses.iter().take(LINES_MAX).cloned().chain((more > 0).then(|| format!("and {more} more")));
+    let mut addresses = stack
+        .addresses
+        .iter()
+        .take(LINES_MAX)
+        .cloned()
+        .chain((more > 0).then(|| format!("and {more} more")));
     let first = vec![
-        if stack.name.is_empty() { "(no stack)".to_owned() } else { stack.name.clone() },
+        if stack.name.is_empty() {
+            "(no stack)".to_owned()
+        } else {
+            stack.name.clone()
+        },
         stack.revision.map_or_else(|| "-".to_owned(), |it| it.to_string()),
         format!("{}/{}", stack.ready_services, stack.services),
         state,
         addresses.next().unwrap_or_else(|| "-".to_owned()),
     ];
-    [first].into_iter().chain(addresses.map(|it| [vec![String::new(); 4], vec![it]].concat())).collect()
+    [first]
+        .into_iter()
+        .chain(addresses.map(|it| [vec![String::new(); 4], vec![it]].concat()))
+        .collect()
 }
 
 /// Formats `problem` with up to `consequences_max` of its consequences.
@@ -152,7 +192,11 @@ pub fn describe_problem(problem: &Problem, consequences_max: usize, now: Timesta
         lines.push(format!("{INDENT}- and {more} more; `meshctl doctor` lists them"));
     }
     let has_start = problem.severity > Severity::Advice && !problem.since.is_empty();
-    let since = if has_start { format!("First seen {}. ", ago(&problem.since, now)) } else { String::new() };
+    let since = if has_start {
+        format!("First seen {}. ", ago(&problem.since, now))
+    } else {
+        String::new()
+    };
     lines.extend((!problem.next.is_empty()).then(|| format!("{INDENT}{since}Next: {}", problem.next)));
     lines.iter().map(|line| printable(line) + "\n").collect()
 }
@@ -178,9 +222,17 @@ mod tests {
             services: 2,
             ready_services: 1,
             severity: problems.first().map(|it| it.severity),
-            addresses: vec!["shop_web: https://shop.test".to_owned(), "shop_web: port 80/tcp".to_owned()],
+            addresses: vec![
+                "shop_web: https://shop.test".to_owned(),
+                "shop_web: port 80/tcp".to_owned(),
+            ],
         };
-        Status { cluster: Some(cluster), stacks: vec![stack], problems, paths: Vec::new() }
+        Status {
+            cluster: Some(cluster),
+            stacks: vec![stack],
+            problems,
+            paths: Vec::new(),
+        }
     }
 
     #[test]
@@ -210,13 +262,38 @@ CRITICAL  node n3: is down
 "
         );
         assert_eq!(verdict(&status).unwrap_err().exit_status(), 1);
-        let rehearsal = shop(vec![Problem { kind: ProblemKind::Rehearsal, ..status.problems[0].clone() }]);
+        let rehearsal = shop(vec![Problem {
+            kind: ProblemKind::Rehearsal,
+            ..status.problems[0].clone()
+        }]);
         assert!(describe(&rehearsal, Timestamp::UNIX_EPOCH).contains(", notifications paused\n"));
     }
 
     #[test]
+    fn stale_view_shows_no_stack_as_ok() {
+        let mut status = shop(vec![Problem::new(
+            ProblemKind::StaleView,
+            Severity::Critical,
+            "is stale",
+            "look",
+        )]);
+        status.stacks[0].severity = None;
+        status.stacks[0].ready_services = 2;
+        let shown = describe(&status, Timestamp::UNIX_EPOCH);
+        assert!(
+            shown.contains(LAST_KNOWN) && shown.contains("2/2        unknown"),
+            "{shown}"
+        );
+    }
+
+    #[test]
     fn advice_does_not_fail_status() {
-        let status = shop(vec![Problem::new(ProblemKind::Exposure, Severity::Advice, "is open", "close it")]);
+        let status = shop(vec![Problem::new(
+            ProblemKind::Exposure,
+            Severity::Advice,
+            "is open",
+            "close it",
+        )]);
         assert!(verdict(&status).is_ok() && describe(&status, Timestamp::now()).ends_with("No problems.\n"));
     }
 }

@@ -89,7 +89,11 @@ struct Names {
 impl Names {
     async fn fetch(&mut self, client: &Client) -> Result<(), CliError> {
         self.fetch_specs(client).await?;
-        self.services = self.specs.iter().map(|(id, spec)| (id.clone(), spec.name.clone())).collect();
+        self.services = self
+            .specs
+            .iter()
+            .map(|(id, spec)| (id.clone(), spec.name.clone()))
+            .collect();
         for node in client.nodes(&Filters::default()).await? {
             self.nodes.insert(node.id, node.description.hostname);
         }
@@ -98,7 +102,10 @@ impl Names {
 
     async fn fetch_specs(&mut self, client: &Client) -> Result<(), CliError> {
         let services = client.services(&Filters::default()).await?;
-        self.specs = services.into_iter().map(|service| (service.id, service.spec)).collect();
+        self.specs = services
+            .into_iter()
+            .map(|service| (service.id, service.spec))
+            .collect();
         Ok(())
     }
 
@@ -127,13 +134,26 @@ fn listing(mut tasks: Vec<Task>, names: &Names, args: &ListArgs, now: Timestamp)
     for task in tasks {
         let slot = names.slot(&task);
         let is_old = args.is_table() && last.as_ref() == Some(&slot);
-        let name = if is_old { format!(" \\_ {slot}") } else { slot.clone() };
+        let name = if is_old {
+            format!(" \\_ {slot}")
+        } else {
+            slot.clone()
+        };
         last = Some(slot);
         rows.push(row(&task, name, names, args, now));
     }
     Listing {
         fields: FIELDS,
-        columns: &["ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"],
+        columns: &[
+            "ID",
+            "Name",
+            "Image",
+            "Node",
+            "DesiredState",
+            "CurrentState",
+            "Error",
+            "Ports",
+        ],
         rows,
     }
 }
@@ -144,27 +164,45 @@ fn created(task: &Task) -> Timestamp {
 
 fn row(task: &Task, name: String, names: &Names, args: &ListArgs, now: Timestamp) -> Row {
     let no_trunc = args.no_trunc;
-    let image =
-        task.spec.container_spec.as_ref().map(|container| container.image.clone()).unwrap_or_default();
+    let image = task
+        .spec
+        .container_spec
+        .as_ref()
+        .map(|container| container.image.clone())
+        .unwrap_or_default();
     let error = match task.status.err.as_str() {
         "" => String::new(),
         error => format!("\"{error}\""),
     };
     let describe = |port: &PortConfig| {
-        let is_private = names.specs.get(&task.service_id).is_some_and(|spec| spec.is_loopback_only(port));
+        let is_private = names
+            .specs
+            .get(&task.service_id)
+            .is_some_and(|spec| spec.is_loopback_only(port));
         let address = if is_private { "127.0.0.1" } else { "*" };
-        format!("{address}:{}->{}/{}", port.published_port, port.target_port, port.protocol)
+        format!(
+            "{address}:{}->{}/{}",
+            port.published_port, port.target_port, port.protocol
+        )
     };
     let ports: Vec<_> = task.status.port_status.ports.iter().map(describe).collect();
     Row::new(
         FIELDS,
         [
-            if no_trunc { task.id.clone() } else { short_id(&task.id) },
+            if no_trunc {
+                task.id.clone()
+            } else {
+                short_id(&task.id)
+            },
             name,
             args.image(&image),
             names.node(&task.node_id).to_owned(),
             title(&task.desired_state),
-            format!("{} {}", title(&task.status.state), ago(&task.status.timestamp, now)),
+            format!(
+                "{} {}",
+                title(&task.status.state),
+                ago(&task.status.timestamp, now)
+            ),
             error,
             ports.join(","),
         ],
@@ -174,9 +212,20 @@ fn row(task: &Task, name: String, names: &Names, args: &ListArgs, now: Timestamp
 /// Formats the dependency that blocks the service, or else the canary analysis of its latest update, as one line.
 /// Returns `None` if there is neither.
 pub fn release_note(service: &Service) -> Option<String> {
-    if let Some(Obstacle::Dependency { service: dependency, condition, message, .. }) = &service.obstacle {
-        let cause = message.clone().unwrap_or_else(|| format!("is not {condition} yet"));
-        return Some(format!("New tasks of {} wait for {dependency}, which {cause}", service.spec.name));
+    if let Some(Obstacle::Dependency {
+        service: dependency,
+        condition,
+        message,
+        ..
+    }) = &service.obstacle
+    {
+        let cause = message
+            .clone()
+            .unwrap_or_else(|| format!("is not {condition} yet"));
+        return Some(format!(
+            "New tasks of {} wait for {dependency}, which {cause}",
+            service.spec.name
+        ));
     }
     let analysis = &service.update_status.as_ref()?.canary_analysis;
     (!analysis.is_empty()).then(|| format!("Canary analysis of {} {analysis}", service.spec.name))
@@ -202,8 +251,11 @@ mod tests {
         let names = Names {
             services: [("s".to_owned(), "web".to_owned())].into(),
             nodes: [("n".to_owned(), "n1".to_owned())].into(),
-            specs: [("s".to_owned(), decode(br#"{"Labels":{"mesh.loopback-ports":"81/tcp"}}"#).unwrap())]
-                .into(),
+            specs: [(
+                "s".to_owned(),
+                decode(br#"{"Labels":{"mesh.loopback-ports":"81/tcp"}}"#).unwrap(),
+            )]
+            .into(),
         };
         let now = "2026-01-01T00:00:09Z".parse().unwrap();
         captured(|output| listing(tasks, &names, args, now).show(args, output))
@@ -212,7 +264,14 @@ mod tests {
     #[test]
     fn older_tasks_of_a_replica_are_listed_below_its_newest_task() {
         let tasks = vec![
-            task("a", 1, 1, "failed", "shutdown", "task: non-zero exit (137) and much more"),
+            task(
+                "a",
+                1,
+                1,
+                "failed",
+                "shutdown",
+                "task: non-zero exit (137) and much more",
+            ),
             task("b", 2, 1, "running", "running", ""),
             task("c", 1, 5, "running", "running", ""),
         ];
@@ -231,18 +290,35 @@ mod tests {
     fn task_list_has_no_history_marker_with_quiet_or_format_flag() {
         let tasks = || {
             vec![
-                task("a", 1, 1, "failed", "shutdown", "task: non-zero exit (137) and much more"),
+                task(
+                    "a",
+                    1,
+                    1,
+                    "failed",
+                    "shutdown",
+                    "task: non-zero exit (137) and much more",
+                ),
                 task("c", 1, 5, "running", "running", ""),
             ]
         };
-        let quiet = ListArgs { quiet: true, no_trunc: true, ..ListArgs::default() };
-        assert_eq!(shown(tasks(), &quiet), "caaaaaaaaaaaaaaaaaaaaaaaa\naaaaaaaaaaaaaaaaaaaaaaaaa\n");
+        let quiet = ListArgs {
+            quiet: true,
+            no_trunc: true,
+            ..ListArgs::default()
+        };
+        assert_eq!(
+            shown(tasks(), &quiet),
+            "caaaaaaaaaaaaaaaaaaaaaaaa\naaaaaaaaaaaaaaaaaaaaaaaaa\n"
+        );
         let lines = ListArgs {
             format: Some("{{.Name}} {{.Error}}".to_owned()),
             no_trunc: true,
             ..ListArgs::default()
         };
-        assert_eq!(shown(tasks(), &lines), "web.1 \nweb.1 \"task: non-zero exit (137) and much more\"\n");
+        assert_eq!(
+            shown(tasks(), &lines),
+            "web.1 \nweb.1 \"task: non-zero exit (137) and much more\"\n"
+        );
     }
 
     #[test]
@@ -255,16 +331,27 @@ mod tests {
             ..PortConfig::default()
         };
         task.status.port_status.ports = vec![port(80), port(81)];
-        let ports = ListArgs { format: Some("{{.Ports}}".to_owned()), ..ListArgs::default() };
+        let ports = ListArgs {
+            format: Some("{{.Ports}}".to_owned()),
+            ..ListArgs::default()
+        };
         assert_eq!(shown(vec![task], &ports), "*:80->8/tcp,127.0.0.1:81->8/tcp\n");
     }
 
     #[test]
     fn slot_number_is_taken_from_task_name() {
-        let of_job =
-            Task { name: "job.1.aaaa".to_owned(), slot: 0, ..task("a", 0, 1, "complete", "running", "") };
-        let text =
-            shown(vec![of_job], &ListArgs { format: Some("{{.Name}}".to_owned()), ..ListArgs::default() });
+        let of_job = Task {
+            name: "job.1.aaaa".to_owned(),
+            slot: 0,
+            ..task("a", 0, 1, "complete", "running", "")
+        };
+        let text = shown(
+            vec![of_job],
+            &ListArgs {
+                format: Some("{{.Name}}".to_owned()),
+                ..ListArgs::default()
+            },
+        );
         assert_eq!(text, "web.1\n");
     }
 }

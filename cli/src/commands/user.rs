@@ -66,8 +66,9 @@ pub struct AddArgs {
 }
 
 fn expiry(text: &str) -> Result<u64, String> {
-    let nanos =
-        u64::try_from(duration(text).map_err(|error| error.to_string())?).ok().filter(|nanos| *nanos > 0);
+    let nanos = u64::try_from(duration(text).map_err(|error| error.to_string())?)
+        .ok()
+        .filter(|nanos| *nanos > 0);
     nanos.ok_or_else(|| "the duration must be positive".to_owned())
 }
 
@@ -99,14 +100,31 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
                     ],
                 )
             };
-            let (columns, rows) =
-                (&["Name", "Role", "CreatedAt", "ExpiresAt", "Stack"], users.into_iter().map(row).collect());
-            Listing { fields: FIELDS, columns, rows }
-                .show(&ListArgs { quiet, format, ..ListArgs::default() }, output)
+            let (columns, rows) = (
+                &["Name", "Role", "CreatedAt", "ExpiresAt", "Stack"],
+                users.into_iter().map(row).collect(),
+            );
+            Listing {
+                fields: FIELDS,
+                columns,
+                rows,
+            }
+            .show(
+                &ListArgs {
+                    quiet,
+                    format,
+                    ..ListArgs::default()
+                },
+                output,
+            )
         }
         Verb::Rm { names } => {
             let remove = async |name: &str| {
-                client.http().delete::<Value>(&format!("{USERS}/{}", percent_encode(name))).await.map(drop)
+                client
+                    .http()
+                    .delete::<Value>(&format!("{USERS}/{}", percent_encode(name)))
+                    .await
+                    .map(drop)
             };
             for_each(&names, output, remove).await
         }
@@ -127,13 +145,18 @@ async fn add(args: &AddArgs, client: &Client, output: &mut Output) -> Result<(),
     // Ignore a failure to remove the empty directory, because the request's error is more important.
     let (key, created) = added.inspect_err(|_| drop(fs::remove_dir(dir)))?;
     let files = tls_files_in(dir);
-    for (path, pem) in files.iter().zip([created.root_certificate, created.certificate, key.serialize_pem()])
+    for (path, pem) in files
+        .iter()
+        .zip([created.root_certificate, created.certificate, key.serialize_pem()])
     {
         write_private(path, pem.as_bytes())?;
     }
     let [ca, cert, key] = files.each_ref().map(|path| path.display());
     output.line(&args.name)?;
-    output.note(&format!("Give the directory {} to the user, who can then run:", dir.display()));
+    output.note(&format!(
+        "Give the directory {} to the user, who can then run:",
+        dir.display()
+    ));
     output.note(&format!(
         "meshctl context create mesh --docker host=tcp://MANAGER:2376,ca={ca},cert={cert},key={key}"
     ));
@@ -144,8 +167,9 @@ async fn add(args: &AddArgs, client: &Client, output: &mut Output) -> Result<(),
 async fn request_certificate(args: &AddArgs, client: &Client) -> Result<(KeyPair, UserCreated), CliError> {
     let failed = |error: rcgen::Error| CliError::Failed(format!("cannot generate a key: {error}"));
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    let signing_request =
-        CertificateParams::default().serialize_request(&key).and_then(|request| request.pem());
+    let signing_request = CertificateParams::default()
+        .serialize_request(&key)
+        .and_then(|request| request.pem());
     let request = UserCreate {
         name: args.name.clone(),
         role: args.role.clone(),

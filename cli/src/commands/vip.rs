@@ -60,7 +60,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
 
 fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), CliError> {
     let filters = args.filters();
-    filters.check(&["service", "network"]).map_err(|error| CliError::Usage(error.to_string()))?;
+    filters
+        .check(&["service", "network"])
+        .map_err(|error| CliError::Usage(error.to_string()))?;
     vips.retain(|vip| {
         filters.any("service", |service| *service == vip.service)
             && filters.any("network", |network| *network == vip.network)
@@ -71,15 +73,33 @@ fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), 
     });
     let rows = vips.iter().map(|vip| row(vip, args.no_trunc)).collect();
     let mut columns = vec!["Service", "Address", "Network"];
-    columns.extend(vips.iter().any(|vip| !vip.proxied_ports.is_empty()).then_some("ProxiedPorts"));
+    columns.extend(
+        vips.iter()
+            .any(|vip| !vip.proxied_ports.is_empty())
+            .then_some("ProxiedPorts"),
+    );
     columns.extend(vips.iter().any(|vip| outage(vip).is_some()).then_some("State"));
-    columns.extend(vips.iter().any(|vip| !vip.ipv6_addresses.is_empty()).then_some("IPv6Addresses"));
+    columns.extend(
+        vips.iter()
+            .any(|vip| !vip.ipv6_addresses.is_empty())
+            .then_some("IPv6Addresses"),
+    );
     columns.extend(["Count", "Backends"]);
-    Listing { fields: FIELDS, columns: &columns, rows }.show(args, output)
+    Listing {
+        fields: FIELDS,
+        columns: &columns,
+        rows,
+    }
+    .show(args, output)
 }
 
 fn row(vip: &Vip, no_trunc: bool) -> Row {
-    let backends = vip.backends.iter().map(backend_address).collect::<Vec<_>>().join(", ");
+    let backends = vip
+        .backends
+        .iter()
+        .map(backend_address)
+        .collect::<Vec<_>>()
+        .join(", ");
     let network = match (vip.network.is_empty(), vip.vni) {
         (false, _) => vip.network.clone(),
         (true, 0) => "ingress".to_owned(),
@@ -93,8 +113,16 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
             network,
             vip.vni.to_string(),
             vip.backends.len().to_string(),
-            if no_trunc { backends } else { ellipsis(&backends, 60) },
-            vip.proxied_ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", "),
+            if no_trunc {
+                backends
+            } else {
+                ellipsis(&backends, 60)
+            },
+            vip.proxied_ports
+                .iter()
+                .map(u16::to_string)
+                .collect::<Vec<_>>()
+                .join(", "),
             outage(vip).unwrap_or_else(|| "forwarding".to_owned()),
             vip.ipv6_addresses.join(", "),
         ],
@@ -151,9 +179,15 @@ fn inspect(vips: &[Vip], map: &ServiceMap, names: &[String], output: &mut Output
             value[index]["Skew"] = json!(skew.message);
         }
     }
-    map.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}")));
+    map.warnings
+        .iter()
+        .for_each(|warning| output.note(&format!("WARNING: {warning}")));
     output.json(&value)?;
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -200,7 +234,12 @@ mod tests {
     #[test]
     fn vip_inspect_command_prints_known_vips_and_reports_unknown_names() {
         let text = captured(|output| {
-            inspect(&vips(), &ServiceMap::default(), &["8080".to_owned(), "nope".to_owned()], output)
+            inspect(
+                &vips(),
+                &ServiceMap::default(),
+                &["8080".to_owned(), "nope".to_owned()],
+                output,
+            )
         });
         assert!(text.contains("\"PublishedPort\": 8080"), "{text}");
         assert!(

@@ -3,6 +3,7 @@
 pub mod locations;
 mod ls;
 mod prune;
+mod rm;
 pub mod transfer;
 mod use_copy;
 
@@ -10,7 +11,6 @@ use clap::{Args, Subcommand};
 use mesh_api::engine::volume::{LOCAL, VolumeCreate};
 
 use crate::client::Client;
-use crate::commands::for_each::for_each;
 use crate::commands::inspect::inspect;
 use crate::error::CliError;
 use crate::output::Output;
@@ -35,15 +35,8 @@ pub enum Verb {
         format: Option<String>,
     },
     /// Remove one or more volumes
-    #[command(alias = "remove", after_help = "Examples:\n  meshctl volume rm data")]
-    Rm {
-        /// Volume names
-        #[arg(required = true, value_name = "VOLUME")]
-        volumes: Vec<String>,
-        /// Do not fail if a volume does not exist
-        #[arg(short, long)]
-        force: bool,
-    },
+    #[command(alias = "remove")]
+    Rm(rm::RmArgs),
     /// Remove unused volumes from the node
     Prune(prune::PruneArgs),
     /// Move a volume and its tasks to another node. Run this command on a manager
@@ -85,10 +78,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             let shown = inspect("volumes", "volume", &volumes, format.as_deref(), client, output).await;
             with_location_hints(shown, &volumes, client, output).await
         }
-        Verb::Rm { volumes, force } => {
-            let removed = for_each(&volumes, output, |name| client.remove_volume(name, force)).await;
-            with_location_hints(removed, &volumes, client, output).await
-        }
+        Verb::Rm(args) => rm::run(&args, client, output).await,
         Verb::Prune(args) => prune::run(&args, client, output).await,
         Verb::Move(args) => transfer::move_volume(&args, client, output).await,
         Verb::Use(args) => use_copy::run(&args, client, output).await,
@@ -107,7 +97,7 @@ async fn with_location_hints(
 ) -> Result<(), CliError> {
     if matches!(outcome, Err(CliError::AlreadyReported)) {
         // Print hints about which nodes hold the volumes. The hints are optional, so ignore errors. For example, the
-        // lookup fails on a worker, which cannot list the cluster's tasks.
+        // lookup fails on a worker, which cannot list the cluster's volumes.
         let _ = locations::print_locations(volumes, client, output).await;
     }
     outcome

@@ -36,8 +36,14 @@ impl Read for Counted {
 impl Source {
     /// Opens the file at `path` as a source.
     pub fn file(path: &str) -> Result<Self, CliError> {
-        let file = File::open(path).map_err(|source| CliError::File { path: path.to_owned(), source })?;
-        Ok(Self { name: path.to_owned(), reader: Box::new(file) })
+        let file = File::open(path).map_err(|source| CliError::File {
+            path: path.to_owned(),
+            source,
+        })?;
+        Ok(Self {
+            name: path.to_owned(),
+            reader: Box::new(file),
+        })
     }
 
     /// Uses standard input as a source. If it is a terminal, returns a usage error that includes `hint`.
@@ -46,14 +52,19 @@ impl Source {
         if input.is_terminal() {
             return Err(CliError::Usage(format!("standard input is a terminal: {hint}")));
         }
-        Ok(Self { name: "standard input".to_owned(), reader: Box::new(input) })
+        Ok(Self {
+            name: "standard input".to_owned(),
+            reader: Box::new(input),
+        })
     }
 
     /// Returns a source that archives the absolute `path` on a background thread during the upload. `name` overrides
     /// the name of the top-level entry (see [`pack`]).
     pub fn packed(path: PathBuf, name: Option<OsString>) -> Result<Self, CliError> {
         let shown = path.display().to_string();
-        Self::generated(shown, move |to| pack(&Root::open(Path::new("/"))?, &path, name.as_deref(), to))
+        Self::generated(shown, move |to| {
+            pack(&Root::open(Path::new("/"))?, &path, name.as_deref(), to)
+        })
     }
 
     /// Returns a source with the data that `write` produces on a background thread. `name` appears in error messages.
@@ -63,17 +74,29 @@ impl Source {
     ) -> Result<Self, CliError> {
         let (archive, to) = io::pipe()?;
         let packing = thread::spawn(move || write(to));
-        Ok(Self { name, reader: Box::new(ArchiveReader { archive, packing: Some(packing) }) })
+        Ok(Self {
+            name,
+            reader: Box::new(ArchiveReader {
+                archive,
+                packing: Some(packing),
+            }),
+        })
     }
 
     /// Returns a source that yields `prefix` before the data of this source.
     pub fn with_prefix(self, prefix: Vec<u8>) -> Self {
-        Self { name: self.name, reader: Box::new(io::Cursor::new(prefix).chain(self.reader)) }
+        Self {
+            name: self.name,
+            reader: Box::new(io::Cursor::new(prefix).chain(self.reader)),
+        }
     }
 
     /// Wraps this source so that `counter` counts the bytes read from it.
     pub fn with_progress(self, counter: ByteCounter) -> Self {
-        Self { name: self.name, reader: Box::new(Counted(self.reader, counter)) }
+        Self {
+            name: self.name,
+            reader: Box::new(Counted(self.reader, counter)),
+        }
     }
 
     /// Starts reading on a background thread. Returns the request body and a channel that receives the read error, if
@@ -88,7 +111,10 @@ impl Source {
                 let kind = source.kind();
                 // Report the read error to the caller and abort the request body. Ignore send errors, which only occur
                 // if the request has already finished.
-                let _ = failed.blocking_send(CliError::File { path: self.name, source });
+                let _ = failed.blocking_send(CliError::File {
+                    path: self.name,
+                    source,
+                });
                 let _ = sender.blocking_send(Err(kind.into()));
             }
         });
@@ -122,7 +148,10 @@ fn send(mut reader: impl Read, chunks: &mpsc::Sender<io::Result<Bytes>>) -> io::
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Ok(0) => return Ok(()),
             read => {
-                if chunks.blocking_send(Ok(Bytes::copy_from_slice(&buffer[..read?]))).is_err() {
+                if chunks
+                    .blocking_send(Ok(Bytes::copy_from_slice(&buffer[..read?])))
+                    .is_err()
+                {
                     return Ok(());
                 }
             }
@@ -141,6 +170,8 @@ impl Body for Upload {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| chunk.map(Frame::data)))
+        self.0
+            .poll_recv(context)
+            .map(|chunk| chunk.map(|chunk| chunk.map(Frame::data)))
     }
 }

@@ -18,7 +18,11 @@ pub struct ByteCounter {
 impl ByteCounter {
     /// Creates a counter whose line starts with `verb`, such as `Sent`.
     pub fn new(verb: &'static str) -> Self {
-        Self { verb, bytes: 0, shown_at: Instant::now() }
+        Self {
+            verb,
+            bytes: 0,
+            shown_at: Instant::now(),
+        }
     }
 
     pub fn add(&mut self, bytes: usize) {

@@ -34,24 +34,38 @@ impl OutputFile {
                 Err(error) => return Err(error),
             };
             let temporary = destination.with_added_extension(format!("{}.part", std::process::id()));
-            let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
-            Ok(Self { file, destination, temporary: Some(temporary) })
+            let file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(&temporary)?;
+            Ok(Self {
+                file,
+                destination,
+                temporary: Some(temporary),
+            })
         };
         create().map_err(|error| CliError::Failed(describe(path, &error)))
     }
 
     /// Appends `bytes` to the file. On failure, the error message includes the destination path.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all(bytes).map_err(|error| io::Error::other(describe(&self.destination, &error)))
+        self.file
+            .write_all(bytes)
+            .map_err(|error| io::Error::other(describe(&self.destination, &error)))
     }
 
     /// Syncs the file to disk and moves it to its destination.
     pub fn finish(self) -> Result<(), CliError> {
-        let Some(temporary) = &self.temporary else { return Ok(()) };
+        let Some(temporary) = &self.temporary else {
+            return Ok(());
+        };
         let replace = || {
             self.file.sync_all()?;
             fs::rename(temporary, &self.destination)?;
-            self.destination.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+            self.destination
+                .parent()
+                .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
         };
         replace().map_err(|error| CliError::Failed(describe(&self.destination, &error)))
     }
@@ -71,7 +85,9 @@ fn resolve(path: &Path, found: &fs::Metadata) -> io::Result<PathBuf> {
     let resolved = fs::canonicalize(path)?;
     let actual = fs::symlink_metadata(&resolved)?;
     let is_same = (actual.dev(), actual.ino()) == (found.dev(), found.ino());
-    is_same.then_some(resolved).ok_or_else(|| io::Error::other("the file was replaced in the meantime"))
+    is_same
+        .then_some(resolved)
+        .ok_or_else(|| io::Error::other("the file was replaced in the meantime"))
 }
 
 fn describe(path: &Path, error: &io::Error) -> String {

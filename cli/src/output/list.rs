@@ -34,7 +34,9 @@ pub struct ListArgs {
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.trim().to_lowercase(), value.trim().to_owned())),
-        _ => Err(format!("invalid argument {text:?}: expected KEY=VALUE, such as name=web")),
+        _ => Err(format!(
+            "invalid argument {text:?}: expected KEY=VALUE, such as name=web"
+        )),
     }
 }
 
@@ -88,12 +90,20 @@ impl Row {
     /// Creates a row from one cell per field, in the order of `fields`. Control characters are replaced with spaces.
     pub fn new<const N: usize>(fields: &[(&'static str, &'static str)], cells: [String; N]) -> Self {
         let named = fields.iter().map(|(field, _)| (*field).to_owned());
-        Self { cells: named.zip(cells.map(|cell| Value::String(printable(&cell)))).collect(), labels: None }
+        Self {
+            cells: named
+                .zip(cells.map(|cell| Value::String(printable(&cell))))
+                .collect(),
+            labels: None,
+        }
     }
 
     /// Makes `labels` available to templates as `{{.Label "KEY"}}`.
     pub fn with_labels(self, labels: mesh_api::engine::Map) -> Self {
-        Self { labels: Some(labels), ..self }
+        Self {
+            labels: Some(labels),
+            ..self
+        }
     }
 
     /// Sets `field` to a boolean instead of text, so that a template can test the field with `{{if}}`.
@@ -103,13 +113,18 @@ impl Row {
     }
 
     fn render(self, template: &Template) -> Result<String, CliError> {
-        let label =
-            self.labels.map(|labels| move |key: &str| printable(labels.get(key).map_or("", String::as_str)));
+        let label = self
+            .labels
+            .map(|labels| move |key: &str| printable(labels.get(key).map_or("", String::as_str)));
         render(template, &self.cells, label)
     }
 
     fn cell(&self, field: &str) -> String {
-        self.cells.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
+        self.cells
+            .get(field)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
     }
 }
 
@@ -141,10 +156,15 @@ impl Listing<'_> {
     fn cells(&self) -> Vec<Vec<String>> {
         let heading = |column: &&str| {
             let found = self.fields.iter().find(|(field, _)| field == column);
-            found.map(|(_, heading)| (*heading).to_owned()).unwrap_or_default()
+            found
+                .map(|(_, heading)| (*heading).to_owned())
+                .unwrap_or_default()
         };
         let header = self.columns.iter().map(heading).collect();
-        let rows = self.rows.iter().map(|row| self.columns.iter().map(|column| row.cell(column)).collect());
+        let rows = self
+            .rows
+            .iter()
+            .map(|row| self.columns.iter().map(|column| row.cell(column)).collect());
         std::iter::once(header).chain(rows).collect()
     }
 
@@ -152,7 +172,12 @@ impl Listing<'_> {
         for row in self.rows {
             // Escape `<`, `>` and `&` as Go's JSON encoder does, so that the output matches Docker's.
             let json = Value::Object(row.cells).to_string();
-            output.line(&json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"))?;
+            output.line(
+                &json
+                    .replace('<', "\\u003c")
+                    .replace('>', "\\u003e")
+                    .replace('&', "\\u0026"),
+            )?;
         }
         Ok(())
     }
@@ -166,15 +191,24 @@ impl Listing<'_> {
     }
 
     fn show_columns(self, template: &str, output: &mut Output) -> Result<(), CliError> {
-        let headings = self.fields.iter().map(|(field, heading)| ((*field).to_owned(), (*heading).into()));
+        let headings = self
+            .fields
+            .iter()
+            .map(|(field, heading)| ((*field).to_owned(), (*heading).into()));
         // As in Docker, the heading of the label `com.example.cost-center` is `cost center`.
         let label = |key: &str| key.rsplit('.').next().unwrap_or(key).replace(['-', '_'], " ");
-        let mut lines = vec![render(&Template::parse_header(template)?, &headings.collect(), Some(label))?];
+        let mut lines = vec![render(
+            &Template::parse_header(template)?,
+            &headings.collect(),
+            Some(label),
+        )?];
         let template = Template::parse(template)?;
         for row in self.rows {
             lines.push(row.render(&template)?);
         }
-        let rows = lines.iter().map(|line| line.split('\t').map(str::to_owned).collect());
+        let rows = lines
+            .iter()
+            .map(|line| line.split('\t').map(str::to_owned).collect());
         Ok(output.raw(&table::render(rows))?)
     }
 }
@@ -191,8 +225,12 @@ fn render(
             Ok(label(args.first().and_then(|key| key.as_str()).unwrap_or_default()).to_value())
         }))
     });
-    let fields = cells.iter().map(|(name, cell)| (name.as_str(), go_value::untyped(cell)));
-    template.render(&go_value::map(fields.chain(method.map(|method| ("Label", method)))))
+    let fields = cells
+        .iter()
+        .map(|(name, cell)| (name.as_str(), go_value::untyped(cell)));
+    template.render(&go_value::map(
+        fields.chain(method.map(|method| ("Label", method))),
+    ))
 }
 
 #[cfg(test)]
@@ -207,19 +245,35 @@ mod tests {
             Row::new(FIELDS, ["a".to_owned(), "web".to_owned(), "Running".to_owned()]),
             Row::new(FIELDS, ["b".to_owned(), "db".to_owned(), "Shutdown".to_owned()]),
         ];
-        let listing = Listing { fields: FIELDS, columns: &["Name", "Desired"], rows };
+        let listing = Listing {
+            fields: FIELDS,
+            columns: &["Name", "Desired"],
+            rows,
+        };
         captured(|output| listing.show(args, output))
     }
 
     fn format(text: &str) -> ListArgs {
-        ListArgs { format: Some(text.to_owned()), ..ListArgs::default() }
+        ListArgs {
+            format: Some(text.to_owned()),
+            ..ListArgs::default()
+        }
     }
 
     #[test]
     fn list_can_be_printed_as_table_as_ids_as_json_or_with_template() {
         for (args, text) in [
-            (ListArgs::default(), "NAME      DESIRED STATE\nweb       Running\ndb        Shutdown\n"),
-            (ListArgs { quiet: true, ..ListArgs::default() }, "a\nb\n"),
+            (
+                ListArgs::default(),
+                "NAME      DESIRED STATE\nweb       Running\ndb        Shutdown\n",
+            ),
+            (
+                ListArgs {
+                    quiet: true,
+                    ..ListArgs::default()
+                },
+                "a\nb\n",
+            ),
             (
                 format("json"),
                 "{\"Desired\":\"Running\",\"ID\":\"a\",\"Name\":\"web\"}\n{\"Desired\":\"Shutdown\",\"ID\":\"b\",\"Name\":\"db\"}\n",
@@ -237,8 +291,15 @@ mod tests {
 
     #[test]
     fn table_cells_contain_no_control_characters() {
-        let row = Row::new(FIELDS, ["a".to_owned(), "web\n\x1b[1mb".to_owned(), "Running".to_owned()]);
-        let listing = Listing { fields: FIELDS, columns: &["ID", "Name"], rows: vec![row] };
+        let row = Row::new(
+            FIELDS,
+            ["a".to_owned(), "web\n\x1b[1mb".to_owned(), "Running".to_owned()],
+        );
+        let listing = Listing {
+            fields: FIELDS,
+            columns: &["ID", "Name"],
+            rows: vec![row],
+        };
         let text = captured(|output| listing.show(&ListArgs::default(), output));
         assert_eq!(text, "ID        NAME\na         web  [1mb\n");
     }

@@ -13,7 +13,11 @@ pub fn natural_order(one: &str, other: &str) -> Ordering {
 enum Token<'a> {
     /// A sequence of ASCII digits of any length. `length` and `digits` exclude leading zeros, so the derived `Ord`
     /// compares by numeric value. Of two equal numbers, the one with fewer leading `zeros` sorts first.
-    Number { length: usize, digits: &'a [u8], zeros: usize },
+    Number {
+        length: usize,
+        digits: &'a [u8],
+        zeros: usize,
+    },
     /// A byte that is not an ASCII digit.
     Byte(u8),
 }
@@ -32,11 +36,21 @@ fn first_token(text: &[u8]) -> Option<(Token<'_>, &[u8])> {
     if !byte.is_ascii_digit() {
         return Some((Token::Byte(byte), remainder));
     }
-    let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
+    let end = text
+        .iter()
+        .position(|byte| !byte.is_ascii_digit())
+        .unwrap_or(text.len());
     let (number, remainder) = text.split_at(end);
     let zeros = number.iter().take_while(|digit| **digit == b'0').count();
     let digits = &number[zeros..];
-    Some((Token::Number { length: digits.len(), digits, zeros }, remainder))
+    Some((
+        Token::Number {
+            length: digits.len(),
+            digits,
+            zeros,
+        },
+        remainder,
+    ))
 }
 
 #[cfg(test)]
@@ -51,7 +65,11 @@ mod tests {
             &["", "0", "00", "1", "01", "a"],
             &["key", "key.v2", "key.v9", "key.v10"],
             &["a2b1", "a2b3", "a10b2", "a-1"],
-            &["x99999999999999999999998", "x99999999999999999999999", "x100000000000000000000000"],
+            &[
+                "x99999999999999999999998",
+                "x99999999999999999999999",
+                "x100000000000000000000000",
+            ],
         ] {
             let mut sorted = ordered.to_vec();
             sorted.reverse();

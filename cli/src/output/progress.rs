@@ -63,13 +63,22 @@ impl Progress {
     /// it prints nothing.
     pub fn new(quiet: bool, interactive: bool) -> Self {
         let screen = (interactive && !quiet).then(Screen::default);
-        Self { quiet, prefix: String::new(), screen, summary: BTreeMap::new(), errors: BTreeSet::new() }
+        Self {
+            quiet,
+            prefix: String::new(),
+            screen,
+            summary: BTreeMap::new(),
+            errors: BTreeSet::new(),
+        }
     }
 
     /// Sets the text to print at the start of each line.
     #[must_use]
     pub fn with_prefix(self, prefix: &str) -> Self {
-        Self { prefix: prefix.to_owned(), ..self }
+        Self {
+            prefix: prefix.to_owned(),
+            ..self
+        }
     }
 
     /// Redraws the progress on a terminal, or else prints the changes since the last call.
@@ -125,7 +134,11 @@ pub struct Screen {
 
 impl Default for Screen {
     fn default() -> Self {
-        Self { all: MultiProgress::new(), bars: Vec::new(), lines: Vec::new() }
+        Self {
+            all: MultiProgress::new(),
+            bars: Vec::new(),
+            lines: Vec::new(),
+        }
     }
 }
 
@@ -171,11 +184,16 @@ fn task_lines(tasks: &[ReplicaProgress], rolling_back: bool) -> Vec<String> {
     for task in tasks.iter().filter(|task| !task.error.is_empty()) {
         *errors.entry(printable(&task.error)).or_default() += 1;
     }
-    errors.iter().map(|(error, count)| format!("{}: {error}", plural(*count, "task"))).collect()
+    errors
+        .iter()
+        .map(|(error, count)| format!("{}: {error}", plural(*count, "task")))
+        .collect()
 }
 
 fn task_line(task: &ReplicaProgress, rolling_back: bool) -> String {
-    let ReplicaProgress { label, state, error } = task;
+    let ReplicaProgress {
+        label, state, error, ..
+    } = task;
     if !error.is_empty() {
         return format!("{label}: {}", printable(error));
     }
@@ -188,7 +206,11 @@ fn task_line(task: &ReplicaProgress, rolling_back: bool) -> String {
         (false, done) => (done, RUNNING),
     };
     let filled = done * BAR_WIDTH / all;
-    format!("{label}: {state:<9} [{}>{}]", "=".repeat(filled), " ".repeat(BAR_WIDTH - filled))
+    format!(
+        "{label}: {state:<9} [{}>{}]",
+        "=".repeat(filled),
+        " ".repeat(BAR_WIDTH - filled)
+    )
 }
 
 #[cfg(test)]
@@ -197,21 +219,43 @@ mod tests {
     use crate::tests::captured;
 
     fn task(label: &str, state: &str, error: &str) -> ReplicaProgress {
-        ReplicaProgress { label: label.to_owned(), state: state.to_owned(), error: error.to_owned() }
+        ReplicaProgress {
+            label: label.to_owned(),
+            state: state.to_owned(),
+            error: error.to_owned(),
+            ..ReplicaProgress::default()
+        }
     }
 
     fn view(summary: &str, tasks: &[ReplicaProgress]) -> ProgressView {
-        ProgressView { summary: vec![summary.to_owned()], tasks: tasks.to_vec(), rolling_back: false }
+        ProgressView {
+            summary: vec![summary.to_owned()],
+            tasks: tasks.to_vec(),
+            rolling_back: false,
+        }
     }
 
     #[test]
     fn task_progress_line_contains_progress_bar_or_error() {
         let line = |task: &ReplicaProgress| task_line(task, false);
-        assert_eq!(line(&task("1/5", "running", "")), format!("1/5: running   [{}>]", "=".repeat(50)));
-        assert_eq!(line(&task("1/5", "complete", "")), format!("1/5: complete  [{}>]", "=".repeat(50)));
-        assert_eq!(line(&task(" 3/12", "new", "")), format!(" 3/12: new       [=====>{}]", " ".repeat(45)));
         assert_eq!(
-            line(&task("2/3", "pending", "no suitable node\n(1 node not available for new tasks)")),
+            line(&task("1/5", "running", "")),
+            format!("1/5: running   [{}>]", "=".repeat(50))
+        );
+        assert_eq!(
+            line(&task("1/5", "complete", "")),
+            format!("1/5: complete  [{}>]", "=".repeat(50))
+        );
+        assert_eq!(
+            line(&task(" 3/12", "new", "")),
+            format!(" 3/12: new       [=====>{}]", " ".repeat(45))
+        );
+        assert_eq!(
+            line(&task(
+                "2/3",
+                "pending",
+                "no suitable node\n(1 node not available for new tasks)"
+            )),
             "2/3: no suitable node (1 node not available for new tasks)"
         );
         assert_eq!(line(&task("2/3", "failed", "")), "2/3: failed   ");
@@ -225,7 +269,10 @@ mod tests {
     fn progress_output_has_one_line_per_error_if_there_are_many_tasks() {
         let mut tasks = vec![task("1/21", "running", ""), task("2/21", "failed", "crashed")];
         tasks.extend((3..=21).map(|at| task(&format!("{at}/21"), "pending", "no suitable node")));
-        assert_eq!(task_lines(&tasks, false), ["1 task: crashed", "19 tasks: no suitable node"]);
+        assert_eq!(
+            task_lines(&tasks, false),
+            ["1 task: crashed", "19 tasks: no suitable node"]
+        );
     }
 
     #[test]
@@ -234,8 +281,14 @@ mod tests {
             let mut progress = Progress::new(false, false);
             progress.show(&view("overall progress: waiting for new tasks", &[]), output);
             let half = "overall progress: 0 out of 2 tasks";
-            let stuck = [task("1/2", "pending", "no memory"), task("2/2", "pending", "no memory")];
-            progress.show(&view(half, &[task("1/2", "new", ""), task("2/2", "new", "")]), output);
+            let stuck = [
+                task("1/2", "pending", "no memory"),
+                task("2/2", "pending", "no memory"),
+            ];
+            progress.show(
+                &view(half, &[task("1/2", "new", ""), task("2/2", "new", "")]),
+                output,
+            );
             progress.show(&view(half, &stuck), output);
             progress.show(&view(half, &stuck[..1]), output);
             progress.show(&view(half, &[task("1/2", "starting", "")]), output);
@@ -251,7 +304,10 @@ mod tests {
         );
         let silent = captured(|output| {
             let mut progress = Progress::new(true, false);
-            progress.show(&view("overall progress: 0 out of 1 tasks", &[task("1/1", "new", "x")]), output);
+            progress.show(
+                &view("overall progress: 0 out of 1 tasks", &[task("1/1", "new", "x")]),
+                output,
+            );
             progress.finish(output);
             Ok(())
         });

@@ -17,8 +17,14 @@ struct Spacing {
     min_width: usize,
 }
 
-const DOCKER: Spacing = Spacing { padding: 3, min_width: 10 };
-const NARROW: Spacing = Spacing { padding: 2, min_width: 0 };
+const DOCKER: Spacing = Spacing {
+    padding: 3,
+    min_width: 10,
+};
+const NARROW: Spacing = Spacing {
+    padding: 2,
+    min_width: 0,
+};
 
 /// The headings of the columns with messages or lists. [`fit`] can print such a cell below its row.
 const MOVABLE: &[&str] = &[
@@ -64,9 +70,13 @@ pub fn fit(rows: impl IntoIterator<Item = Vec<String>>, width: usize) -> String 
     while total_width(&shortest, NARROW) > width {
         let movable = (0..header.len()).filter(|column| MOVABLE.contains(&header[*column].as_str()));
         let widest = movable.map(|column| (widest(&shortest, column), column)).max();
-        let Some((length, column)) = widest.filter(|(length, _)| *length > SHORT_CELL) else { break };
-        for (row, cells) in
-            shortest.iter_mut().enumerate().filter(|(_, cells)| count(&cells[column]) == length)
+        let Some((length, column)) = widest.filter(|(length, _)| *length > SHORT_CELL) else {
+            break;
+        };
+        for (row, cells) in shortest
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, cells)| count(&cells[column]) == length)
         {
             cells[column].clear();
             moved.push((column, row));
@@ -82,10 +92,15 @@ pub fn fit(rows: impl IntoIterator<Item = Vec<String>>, width: usize) -> String 
     columns.sort_by_key(|(_, heading)| (*heading != "COMMAND", *heading != "IMAGE"));
     for (column, heading) in columns {
         let excess = total_width(&rows, NARROW).saturating_sub(width);
-        let length = widest(&rows, column).saturating_sub(excess).max(widest(&shortest, column));
+        let length = widest(&rows, column)
+            .saturating_sub(excess)
+            .max(widest(&shortest, column));
         shorten_column(&mut rows, column, heading, length);
     }
-    lines(&rows, NARROW).zip(below).map(|(line, below)| line + &below).collect()
+    lines(&rows, NARROW)
+        .zip(below)
+        .map(|(line, below)| line + &below)
+        .collect()
 }
 
 fn shorten_column(rows: &mut [Vec<String>], column: usize, heading: &str, length: usize) {
@@ -146,7 +161,10 @@ fn lines(rows: &[Vec<String>], spacing: Spacing) -> impl Iterator<Item = String>
         for (column, cell) in row.iter().enumerate() {
             line.push_str(&printable(cell));
             if column + 1 < row.len() {
-                line.extend(std::iter::repeat_n(' ', widths[column].saturating_sub(count(cell))));
+                line.extend(std::iter::repeat_n(
+                    ' ',
+                    widths[column].saturating_sub(count(cell)),
+                ));
             }
         }
         line + "\n"
@@ -168,7 +186,11 @@ fn total_width(rows: &[Vec<String>], spacing: Spacing) -> usize {
 }
 
 fn widest(rows: &[Vec<String>], column: usize) -> usize {
-    rows.iter().filter_map(|row| row.get(column)).map(|cell| count(cell)).max().unwrap_or(0)
+    rows.iter()
+        .filter_map(|row| row.get(column))
+        .map(|cell| count(cell))
+        .max()
+        .unwrap_or(0)
 }
 
 fn count(text: &str) -> usize {
@@ -186,7 +208,10 @@ mod tests {
 
     /// Fits a table whose cells are separated by `|`, and removes the spaces at the ends of the lines.
     fn fitted(rows: &[&str], width: usize) -> Vec<String> {
-        let text = fit(rows.iter().map(|row| row.split('|').map(str::to_owned).collect()), width);
+        let text = fit(
+            rows.iter().map(|row| row.split('|').map(str::to_owned).collect()),
+            width,
+        );
         text.lines().map(|line| line.trim_end().to_owned()).collect()
     }
 
@@ -205,19 +230,28 @@ mod tests {
                 92,
                 "registry.example.com/web:1@0123456789ab  web.1.93pngo9xx2zoeewtio8rf8rxs  no such image: web",
             ),
-            (91, "…/web:1@0123456789ab  web.1.93pngo9xx2zoeewtio8rf8rxs  no such image: web"),
+            (
+                91,
+                "…/web:1@0123456789ab  web.1.93pngo9xx2zoeewtio8rf8rxs  no such image: web",
+            ),
             (50, "…/web:1@0123…  web.1.93pngo9x…  no such image: web"),
             (45, "…/web:1@0123…  web.1.93pngo9xx2zoeewt…"),
         ] {
             assert_eq!(fitted(&rows, width)[1], expected);
-            assert!(fitted(&rows, width).iter().all(|line| count(line) <= width), "{width}");
+            assert!(
+                fitted(&rows, width).iter().all(|line| count(line) <= width),
+                "{width}"
+            );
         }
     }
 
     #[test]
     fn long_error_is_printed_in_full_below_its_row() {
-        let rows =
-            ["NAME|ERROR|PORTS", "a|cannot pull the image: the registry denied access|", "b|exit (1)|80"];
+        let rows = [
+            "NAME|ERROR|PORTS",
+            "a|cannot pull the image: the registry denied access|",
+            "b|exit (1)|80",
+        ];
         assert_eq!(
             fitted(&rows, 40),
             [
@@ -242,8 +276,15 @@ mod tests {
 
     #[test]
     fn column_widths_match_docker() {
-        let rows = [["ID", "NAME", "PORTS"], ["4swmnvougyqe", "web", "*:8080->80/tcp"], ["a", "ü", ""]];
-        let text = render(rows.iter().map(|row| row.iter().map(|&cell| cell.to_owned()).collect()));
+        let rows = [
+            ["ID", "NAME", "PORTS"],
+            ["4swmnvougyqe", "web", "*:8080->80/tcp"],
+            ["a", "ü", ""],
+        ];
+        let text = render(
+            rows.iter()
+                .map(|row| row.iter().map(|&cell| cell.to_owned()).collect()),
+        );
         assert_eq!(
             text,
             "ID             NAME      PORTS\n\

@@ -27,10 +27,13 @@ impl Template {
     /// Parses a template for the header row of a table. As in Docker, every template function except `pad` returns the
     /// column heading unchanged.
     pub fn parse_header(text: &str) -> Result<Self, CliError> {
-        Self::parse_with(
-            text,
-            |name, args| if name == "pad" { apply(name, args) } else { args.first().cloned() },
-        )
+        Self::parse_with(text, |name, args| {
+            if name == "pad" {
+                apply(name, args)
+            } else {
+                args.first().cloned()
+            }
+        })
     }
 
     fn parse_with(text: &str, apply: fn(&str, &[Value]) -> Option<Value>) -> Result<Self, CliError> {
@@ -38,7 +41,9 @@ impl Template {
         let parse = |field| {
             let mut engine = Engine::new(&Budget::new(usize::MAX), field, display)
                 .formatter("printf", go_value::printf_argument);
-            for name in ["json", "join", "split", "lower", "upper", "title", "pad", "truncate"] {
+            for name in [
+                "json", "join", "split", "lower", "upper", "title", "pad", "truncate",
+            ] {
                 engine = engine.function(name, move |args| {
                     apply(name, args)
                         .ok_or_else(|| format!("wrong number or type of arguments for function {name}"))
@@ -46,7 +51,10 @@ impl Template {
             }
             engine.parse(&text)
         };
-        Ok(Self { typed: parse(go_value::field)?, untyped: parse(map_field)? })
+        Ok(Self {
+            typed: parse(go_value::field)?,
+            untyped: parse(map_field)?,
+        })
     }
 
     /// Renders the template with `data`, which consists of plain maps, lists and scalars. Fails if the template refers
@@ -68,7 +76,11 @@ impl Template {
 /// Formats `json` for the `--format` flag. Returns plain JSON if `format` is `"json"`. Otherwise, renders `format` as a
 /// template, treating the data as a `T`.
 pub fn formatted<T: DeserializeOwned>(format: &str, json: &Json) -> Result<String, CliError> {
-    if format == "json" { Ok(json.to_string()) } else { Template::parse(format)?.render_as::<T>(json) }
+    if format == "json" {
+        Ok(json.to_string())
+    } else {
+        Template::parse(format)?.render_as::<T>(json)
+    }
 }
 
 /// Calls one of Docker's template functions. Returns `None` if the number or types of the arguments are wrong.
@@ -82,7 +94,9 @@ fn apply(name: &str, args: &[Value]) -> Option<Value> {
             items.iter().map(text).collect::<Vec<_>>().join(separator)
         }
         ("split", [Value::String(source), Value::String(separator)]) => {
-            let parts = source.split(&**separator).filter(|part| !(separator.is_empty() && part.is_empty()));
+            let parts = source
+                .split(&**separator)
+                .filter(|part| !(separator.is_empty() && part.is_empty()));
             return Some(Value::List(parts.map(ToValue::to_value).collect()));
         }
         ("lower", [value]) => text(value).to_lowercase(),

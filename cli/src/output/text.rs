@@ -7,7 +7,9 @@ pub use mesh_compose::notation::units::go_duration;
 
 /// Formats the age of an RFC 3339 timestamp, such as `About a minute ago`.
 pub fn since(time: &str, now: Timestamp) -> String {
-    let seconds = time.parse::<Timestamp>().map_or(0, |then| now.as_second() - then.as_second());
+    let seconds = time
+        .parse::<Timestamp>()
+        .map_or(0, |then| now.as_second() - then.as_second());
     format!("{} ago", human_duration(seconds))
 }
 
@@ -19,26 +21,37 @@ pub fn ago(time: &str, now: Timestamp) -> String {
 /// Formats an RFC 3339 timestamp in Go's default layout, lowercased and in UTC: `2026-01-01 00:00:05.5 +0000 utc`.
 /// Returns invalid input unchanged.
 pub fn go_time(time: &str) -> String {
-    let Ok(time) = time.parse::<Timestamp>() else { return time.to_owned() };
+    let Ok(time) = time.parse::<Timestamp>() else {
+        return time.to_owned();
+    };
     format!("{} +0000 utc", time.strftime("%Y-%m-%d %H:%M:%S%.f"))
 }
 
 /// Formats a count with a singular or plural noun, such as `1 node` or `3 nodes`.
 pub fn plural(count: u64, noun: &str) -> String {
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+    if count == 1 {
+        format!("1 {noun}")
+    } else {
+        format!("{count} {noun}s")
+    }
 }
 
 /// Strips the `@DIGEST` suffix from an image reference that has a tag. Returns other references unchanged.
 pub fn short_image(image: &str) -> &str {
     let tagged = |name: &&str| name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    image.split_once('@').map(|(name, _)| name).filter(tagged).unwrap_or(image)
+    image
+        .split_once('@')
+        .map(|(name, _)| name)
+        .filter(tagged)
+        .unwrap_or(image)
 }
 
 /// Shortens the digest of an image reference to 12 digits, which tell the builds of one tag apart.
 pub fn image_build(image: &str) -> String {
-    image
-        .split_once("@sha256:")
-        .map_or_else(|| image.to_owned(), |(name, digits)| format!("{name}@{digits:.12}"))
+    image.split_once("@sha256:").map_or_else(
+        || image.to_owned(),
+        |(name, digits)| format!("{name}@{digits:.12}"),
+    )
 }
 
 /// Formats a size with binary units and at most four digits, such as `7.75GiB`.
@@ -69,14 +82,21 @@ fn format_size(bytes: u64, base: f64, units: [&str; 6], digits: usize) -> String
         1
     };
     let text = format!("{size:.*}", digits.saturating_sub(whole));
-    let short = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    let short = if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        &text
+    };
     format!("{short}{}", units[unit])
 }
 
 /// Converts the first letter of `word` to uppercase.
 pub fn title(word: &str) -> String {
     let mut letters = word.chars();
-    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
+    letters
+        .next()
+        .map(|first| first.to_uppercase().chain(letters).collect())
+        .unwrap_or_default()
 }
 
 /// Truncates `text` to `width` characters. If it is truncated, the last character is an ellipsis.
@@ -94,7 +114,11 @@ pub fn short_id(id: &str) -> String {
 
 /// Formats nanoseconds as milliseconds, such as `1.250ms`. Returns `-` for zero, which means not measured.
 pub fn short_duration(nanos: u64) -> String {
-    if nanos == 0 { "-".to_owned() } else { format!("{}.{:03}ms", nanos / 1_000_000, nanos / 1_000 % 1_000) }
+    if nanos == 0 {
+        "-".to_owned()
+    } else {
+        format!("{}.{:03}ms", nanos / 1_000_000, nanos / 1_000 % 1_000)
+    }
 }
 
 #[cfg(test)]
@@ -106,7 +130,10 @@ mod tests {
         let now: Timestamp = "2026-01-01T00:00:10Z".parse().unwrap();
         assert_eq!(ago("2026-01-01T00:00:05.123456789Z", now), "5 seconds ago");
         assert_eq!(since("2025-12-31T23:59:00Z", now), "About a minute ago");
-        assert_eq!(go_time("2026-01-01T00:00:05.5Z"), "2026-01-01 00:00:05.5 +0000 utc");
+        assert_eq!(
+            go_time("2026-01-01T00:00:05.5Z"),
+            "2026-01-01 00:00:05.5 +0000 utc"
+        );
         assert_eq!(go_time("2026-01-01T00:00:05Z"), "2026-01-01 00:00:05 +0000 utc");
     }
 
@@ -115,8 +142,13 @@ mod tests {
         assert_eq!(human_size(0), "0B");
         assert_eq!(human_size(67_108_864), "64MiB");
         assert_eq!(human_size(8_321_499_136), "7.75GiB");
-        let sizes =
-            [(0, "0B"), (999, "999B"), (4_261_574, "4.26MB"), (187_000_000, "187MB"), (1_100_000, "1.1MB")];
+        let sizes = [
+            (0, "0B"),
+            (999, "999B"),
+            (4_261_574, "4.26MB"),
+            (187_000_000, "187MB"),
+            (1_100_000, "1.1MB"),
+        ];
         for (bytes, text) in sizes {
             assert_eq!(decimal_size(bytes), text);
         }

@@ -8,10 +8,14 @@ use super::{ValueError, secret_config, units};
 /// missing, or a bind mount has no source.
 pub fn mount(text: &str) -> Result<Mount, ValueError> {
     let invalid = |error: ValueError| error.in_flag("--mount", text);
-    let mut mount = Mount { kind: "volume".to_owned(), ..Mount::default() };
+    let mut mount = Mount {
+        kind: "volume".to_owned(),
+        ..Mount::default()
+    };
     for part in &csv_fields(text).map_err(|reason| invalid(ValueError::Rule(reason)))? {
-        let (name, value) =
-            part.split_once('=').map_or((part.as_str(), None), |(name, value)| (name, Some(value)));
+        let (name, value) = part
+            .split_once('=')
+            .map_or((part.as_str(), None), |(name, value)| (name, Some(value)));
         set_option(&mut mount, &name.to_ascii_lowercase(), value).map_err(invalid)?;
     }
     if mount.target.is_empty() {
@@ -39,7 +43,9 @@ fn csv_fields(text: &str) -> Result<Vec<String>, &'static str> {
                 }
             }
         } else {
-            field.extend(std::iter::from_fn(|| chars.next_if(|next| !matches!(next, ',' | '"'))));
+            field.extend(std::iter::from_fn(|| {
+                chars.next_if(|next| !matches!(next, ',' | '"'))
+            }));
         }
         fields.push(field);
         match chars.next() {
@@ -72,11 +78,19 @@ fn set_option(mount: &mut Mount, name: &str, value: Option<&str>) -> Result<(), 
         }
         "volume-label" => volume(mount).labels.extend([pair(value)]),
         "volume-opt" => {
-            volume(mount).driver_config.get_or_insert_default().options.extend([pair(value)]);
+            volume(mount)
+                .driver_config
+                .get_or_insert_default()
+                .options
+                .extend([pair(value)]);
         }
         "tmpfs-size" => mount.tmpfs_options.get_or_insert_default().size_bytes = units::memory(value)?,
         "tmpfs-mode" => {
-            let octal = if value.starts_with('0') { value.to_owned() } else { format!("0{value}") };
+            let octal = if value.starts_with('0') {
+                value.to_owned()
+            } else {
+                format!("0{value}")
+            };
             mount.tmpfs_options.get_or_insert_default().mode = secret_config::mode(&octal)?;
         }
         _ => {
@@ -93,7 +107,10 @@ fn boolean(name: &str, value: Option<&str>) -> Result<bool, ValueError> {
     match value {
         None | Some("true" | "1") => Ok(true),
         Some("false" | "0") => Ok(false),
-        Some(other) => Err(ValueError::Boolean { name: name.to_owned(), text: other.to_owned() }),
+        Some(other) => Err(ValueError::Boolean {
+            name: name.to_owned(),
+            text: other.to_owned(),
+        }),
     }
 }
 
@@ -112,17 +129,28 @@ fn pair(text: &str) -> (String, String) {
 
 /// Parses `NAME=SOFT[:HARD]`.
 pub fn ulimit(text: &str) -> Result<Ulimit, ValueError> {
-    let invalid =
-        || ValueError::invalid("ulimit", text, "expected NAME=SOFT[:HARD], such as nofile=1024:4096");
+    let invalid = || {
+        ValueError::invalid(
+            "ulimit",
+            text,
+            "expected NAME=SOFT[:HARD], such as nofile=1024:4096",
+        )
+    };
     let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let number = |text: &str| text.parse().map_err(|_| invalid());
-    Ok(Ulimit { name: name.to_owned(), soft: number(soft)?, hard: number(hard)? })
+    Ok(Ulimit {
+        name: name.to_owned(),
+        soft: number(soft)?,
+        hard: number(hard)?,
+    })
 }
 
 /// Converts `NAME:ADDRESS` to the `/etc/hosts` format `ADDRESS NAME`.
 pub fn host(text: &str) -> Result<String, String> {
-    let parts = text.split_once(':').filter(|(name, address)| !name.is_empty() && !address.is_empty());
+    let parts = text
+        .split_once(':')
+        .filter(|(name, address)| !name.is_empty() && !address.is_empty());
     let (name, address) =
         parts.ok_or_else(|| format!("bad format for add-host: {text:?}: expected HOST:IP"))?;
     Ok(format!("{} {name}", address.trim_matches(['[', ']'])))
@@ -135,7 +163,10 @@ mod tests {
     #[test]
     fn mount_flag_is_converted_to_same_json_as_in_docker() {
         for (text, json) in [
-            ("source=data,target=/data", r#"{"Type":"volume","Source":"data","Target":"/data"}"#),
+            (
+                "source=data,target=/data",
+                r#"{"Type":"volume","Source":"data","Target":"/data"}"#,
+            ),
             (
                 "type=bind,src=/a,dst=/b,readonly",
                 r#"{"Type":"bind","Source":"/a","Target":"/b","ReadOnly":true}"#,
@@ -161,15 +192,28 @@ mod tests {
             ("type=bind,target=/a", "source is required for type bind"),
             ("target=/a,size=1", "unknown field \"size\""),
             ("target=/a,readonly=maybe", "readonly must be true or false"),
-            (r#"target=/a,volume-opt=o="addr=x,rw""#, "quotes must enclose a whole field"),
+            (
+                r#"target=/a,volume-opt=o="addr=x,rw""#,
+                "quotes must enclose a whole field",
+            ),
             (r#"target=/a,"volume-opt=o=addr=x,rw"#, "a quote is not closed"),
             ("target", "expected KEY=VALUE"),
         ] {
             let message = mount(text).unwrap_err().to_string();
-            assert!(message.starts_with("invalid --mount") && message.contains(reason), "{message}");
+            assert!(
+                message.starts_with("invalid --mount") && message.contains(reason),
+                "{message}"
+            );
         }
         assert!(ulimit("nofile").is_err() && ulimit("nofile=a").is_err() && host("db").is_err());
         assert_eq!(host("db:192.0.2.1").as_deref(), Ok("192.0.2.1 db"));
-        assert_eq!(ulimit("nofile=1:2"), Ok(Ulimit { name: "nofile".to_owned(), soft: 1, hard: 2 }));
+        assert_eq!(
+            ulimit("nofile=1:2"),
+            Ok(Ulimit {
+                name: "nofile".to_owned(),
+                soft: 1,
+                hard: 2
+            })
+        );
     }
 }

@@ -20,7 +20,14 @@ pub fn timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, 
         .and_then(|nanos| now.checked_sub(SignedDuration::from_nanos(nanos)).ok())
         .or_else(|| text.parse::<Timestamp>().ok())
         .or_else(|| local(text.parse::<DateTime>().ok()?, zone))
-        .or_else(|| local(text.parse::<Date>().ok()?.to_datetime(jiff::civil::Time::midnight()), zone));
+        .or_else(|| {
+            local(
+                text.parse::<Date>()
+                    .ok()?
+                    .to_datetime(jiff::civil::Time::midnight()),
+                zone,
+            )
+        });
     match time {
         Some(time) => Ok(format!("{}.{:09}", time.as_second(), time.subsec_nanosecond())),
         None => Err(ValueError::invalid(

@@ -14,12 +14,25 @@ const STATS: &str = r#"{"name":"/web.2.t2","id":"0123456789abcdef","pids_stats":
 #[tokio::test]
 async fn stats_table_matches_docker_columns() {
     let task = |id: &str, state: &str| format!(r#"{{"ID":"{id}","Status":{{"State":"{state}"}}}}"#);
-    let tasks = format!("[{},{},{}]", task("t2", "running"), task("t1", "running"), task("t0", "starting"));
+    let tasks = format!(
+        "[{},{},{}]",
+        task("t2", "running"),
+        task("t1", "running"),
+        task("t0", "starting")
+    );
     let daemon = FakeDaemon::new(&[
         ("GET /tasks", 200, &tasks),
-        ("GET /containers/t1/stats", 200, &STATS.replace("web.2.t2", "web.1.t1")),
+        (
+            "GET /containers/t1/stats",
+            200,
+            &STATS.replace("web.2.t2", "web.1.t1"),
+        ),
         ("GET /containers/t2/stats", 200, STATS),
-        ("GET /containers/gone/stats", 404, r#"{"message":"No such container: gone"}"#),
+        (
+            "GET /containers/gone/stats",
+            404,
+            r#"{"message":"No such container: gone"}"#,
+        ),
     ]);
     let rest = "25.00%    2MiB / 64MiB        3.12%     2kB / 9B   7B / 1MB    3";
     assert_eq!(
@@ -29,7 +42,13 @@ async fn stats_table_matches_docker_columns() {
              0123456789ab   web.1.t1   {rest}\n0123456789ab   web.2.t2   {rest}\n"
         )
     );
-    let formatted = ["stats", "--no-stream", "--format", "{{.Container}} {{.Name}}", "t2"];
+    let formatted = [
+        "stats",
+        "--no-stream",
+        "--format",
+        "{{.Container}} {{.Name}}",
+        "t2",
+    ];
     assert_eq!(daemon.meshctl(&formatted).await, "t2 web.2.t2\n");
     let unknown = daemon.meshctl(&["stats", "--no-stream", "gone"]).await;
     assert_eq!(unknown, "Error response from daemon: No such container: gone\n");
@@ -40,21 +59,40 @@ async fn stats_command_warns_and_skips_tasks_on_down_node() {
     let tasks = r#"[{"ID":"t1","Status":{"State":"running"}},{"ID":"t2","Status":{"State":"running"}}]"#;
     let daemon = FakeDaemon::new(&[
         ("GET /tasks", 200, tasks),
-        ("GET /containers/t1/stats", 503, r#"{"message":"node n3 is down"}"#),
+        (
+            "GET /containers/t1/stats",
+            503,
+            r#"{"message":"node n3 is down"}"#,
+        ),
         ("GET /containers/t2/stats", 200, STATS),
     ]);
-    let output = daemon.meshctl(&["stats", "--no-stream", "--format", "{{.Name}}"]).await;
-    assert_eq!(output, "web.2.t2\nWARNING: some tasks are not shown: node n3 is down\n");
+    let output = daemon
+        .meshctl(&["stats", "--no-stream", "--format", "{{.Name}}"])
+        .await;
+    assert_eq!(
+        output,
+        "web.2.t2\nWARNING: some tasks are not shown: node n3 is down\n"
+    );
 }
 
 #[tokio::test]
 async fn container_inspect_continues_after_missing_container() {
     let daemon = FakeDaemon::new(&[
-        ("GET /containers/web.1/json", 200, r#"{"State":{"Status":"running"}}"#),
-        ("GET /containers/nope/json", 404, r#"{"message":"No such container: nope"}"#),
+        (
+            "GET /containers/web.1/json",
+            200,
+            r#"{"State":{"Status":"running"}}"#,
+        ),
+        (
+            "GET /containers/nope/json",
+            404,
+            r#"{"message":"No such container: nope"}"#,
+        ),
     ]);
     assert_eq!(
-        daemon.meshctl(&["container", "inspect", "-f", "{{.State.Status}}", "nope", "web.1"]).await,
+        daemon
+            .meshctl(&["container", "inspect", "-f", "{{.State.Status}}", "nope", "web.1"])
+            .await,
         "Error response from daemon: No such container: nope\nrunning\n"
     );
 }
@@ -68,8 +106,8 @@ async fn logs_and_ps_show_the_same_names_for_job_tasks() {
         let line = format!("2026-01-01T00:00:00Z {details}={task} done\n");
         String::from_utf8(encode(FrameKind::Stdout, line.as_bytes())).unwrap()
     };
-    // The task `t0` is no longer in the task history.
-    let frame = frame("t0,slot=2") + &frame("t1");
+    // The daemon has no response for `GET /tasks/ID`, as if both tasks had left the task history during the request.
+    let frame = frame("t0,slot=2") + &frame("t1,slot=1");
     let task = r#"{"ID":"t1","Name":"job.1.t1","ServiceID":"s1","NodeID":"n1id"}"#;
     let service = r#"{"ID":"s1","Spec":{"Name":"job"}}"#;
     let daemon = FakeDaemon::new(&[
@@ -77,15 +115,23 @@ async fn logs_and_ps_show_the_same_names_for_job_tasks() {
         ("GET /services/s1", 200, service),
         ("GET /services", 200, &format!("[{service}]")),
         ("GET /services/job/logs", 200, &frame),
-        ("GET /tasks/t1", 200, task),
         ("GET /tasks", 200, &format!("[{task}]")),
-        ("GET /nodes", 200, r#"[{"ID":"n1id","Description":{"Hostname":"n1"}}]"#),
+        (
+            "GET /nodes",
+            200,
+            r#"[{"ID":"n1id","Description":{"Hostname":"n1"}}]"#,
+        ),
     ]);
     assert_eq!(
         daemon.meshctl(&["service", "logs", "job"]).await,
         "job.2.t0@n1    | done\njob.1.t1@n1    | done\n"
     );
-    assert_eq!(daemon.meshctl(&["service", "ps", "--format", "{{.Name}}", "job"]).await, "job.1\n");
+    assert_eq!(
+        daemon
+            .meshctl(&["service", "ps", "--format", "{{.Name}}", "job"])
+            .await,
+        "job.1\n"
+    );
 }
 
 #[tokio::test]
@@ -111,17 +157,29 @@ async fn meshctl_stop_kill_and_inspect_behave_like_docker() {
         ("POST /containers/web.1/kill", 204, ""),
         ("GET /containers/web.1/json", 200, r#"{"Name":"/web.1.t1"}"#),
         ("GET /services/web", 200, r#"{"ID":"abc"}"#),
-        ("GET /tasks/own", 503, r#"{"message":"This node is not a swarm manager."}"#),
+        (
+            "GET /tasks/own",
+            503,
+            r#"{"message":"This node is not a swarm manager."}"#,
+        ),
     ]);
     assert_eq!(daemon.meshctl(&["stop", "web.1"]).await, "web.1\n");
     assert_eq!(daemon.meshctl(&["kill", "-s", "HUP", "web.1"]).await, "web.1\n");
     assert_eq!(
         daemon.changes(),
-        ["POST /containers/web.1/stop null", "POST /containers/web.1/kill?signal=HUP null"]
+        [
+            "POST /containers/web.1/stop null",
+            "POST /containers/web.1/kill?signal=HUP null"
+        ]
     );
-    let inspected = daemon.meshctl(&["inspect", "--format", "{{json .}}", "web.1", "web", "own"]).await;
+    let inspected = daemon
+        .meshctl(&["inspect", "--format", "{{json .}}", "web.1", "web", "own"])
+        .await;
     let found = r#"{"Name":"/web.1.t1"}"#;
-    assert_eq!(inspected, format!("no such object: own\n{found}\n{{\"ID\":\"abc\"}}\n"));
+    assert_eq!(
+        inspected,
+        format!("no such object: own\n{found}\n{{\"ID\":\"abc\"}}\n")
+    );
     let typed = daemon.meshctl(&["inspect", "--type", "task", "own"]).await;
     assert!(typed.contains("not a swarm manager"), "{typed}");
 }
@@ -134,7 +192,10 @@ async fn logs_command_fails_for_unknown_service_or_container() {
         ("GET /services/nosuch", 404, missing),
         ("GET /containers/nosuch/logs", 404, container),
     ]);
-    assert_eq!(daemon.meshctl(&["service", "logs", "nosuch"]).await, "no such task or service: nosuch\n");
+    assert_eq!(
+        daemon.meshctl(&["service", "logs", "nosuch"]).await,
+        "no such task or service: nosuch\n"
+    );
     let logs = daemon.meshctl(&["logs", "nosuch"]).await;
     assert_eq!(logs, "Error response from daemon: No such container: nosuch\n");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 
@@ -35,7 +36,11 @@ impl FakeDaemon {
     pub fn new(responses: &[(&str, u16, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("sock")).unwrap();
-        let fake = Self { dir, responses: Arc::default(), requests: Arc::default() };
+        let fake = Self {
+            dir,
+            responses: Arc::default(),
+            requests: Arc::default(),
+        };
         for (key, status, body) in responses {
             fake.add(key, *status, body);
         }
@@ -54,13 +59,16 @@ impl FakeDaemon {
 
     /// Appends a response to the queue for `key` (`METHOD PATH`).
     pub fn add(&self, key: &str, status: u16, body: &str) {
-        let mut responses = self.responses.lock().unwrap();
-        responses.entry(key.to_owned()).or_default().push_back((status, body.to_owned()));
+        let mut responses = self.responses.lock();
+        responses
+            .entry(key.to_owned())
+            .or_default()
+            .push_back((status, body.to_owned()));
     }
 
     /// Replaces all queued responses for `key` (`METHOD PATH`) with this response.
     pub fn set(&self, key: &str, status: u16, body: &str) {
-        self.responses.lock().unwrap().remove(key);
+        self.responses.lock().remove(key);
         self.add(key, status, body);
     }
 
@@ -73,7 +81,9 @@ impl FakeDaemon {
     /// by the error message if the command fails.
     pub async fn meshctl(&self, arguments: &[&str]) -> String {
         let host = self.host();
-        let line = ["meshctl", "-H", &host].into_iter().chain(arguments.iter().copied());
+        let line = ["meshctl", "-H", &host]
+            .into_iter()
+            .chain(arguments.iter().copied());
         let cli = match crate::bool_flags::parse::<Cli>(line) {
             Ok(cli) => cli,
             Err(error) => return error.to_string(),
@@ -90,7 +100,10 @@ impl FakeDaemon {
     /// Runs Docker's CLI against this daemon. Panics if Docker is not installed.
     pub async fn docker(&self, arguments: &[impl AsRef<std::ffi::OsStr>]) -> std::process::Output {
         let mut command = tokio::process::Command::new("docker");
-        command.args(arguments).env("DOCKER_HOST", self.host()).env("DOCKER_API_VERSION", "1.50");
+        command
+            .args(arguments)
+            .env("DOCKER_HOST", self.host())
+            .env("DOCKER_API_VERSION", "1.50");
         let ran = command.env("DOCKER_CONFIG", self.dir.path()).output().await;
         ran.expect("this test needs the Docker CLI; `.ci/setup check` installs it")
     }
@@ -103,7 +116,7 @@ impl FakeDaemon {
     /// Returns the requests received since the last call, each as `METHOD PATH BODY`. Omits GET requests and stack dry
     /// runs.
     pub fn changes(&self) -> Vec<String> {
-        let mut requests = std::mem::take(&mut *self.requests.lock().unwrap());
+        let mut requests = std::mem::take(&mut *self.requests.lock());
         requests
             .retain(|line| !line.starts_with("GET ") && !line.starts_with("POST /mesh/v1/stacks/shop/plan "));
         requests
@@ -115,21 +128,33 @@ async fn respond(
     responses: Arc<Mutex<Responses>>,
     requests: Arc<Mutex<Vec<String>>>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
-    let target = request.uri().path_and_query().map_or("", |target| target.as_str()).to_owned();
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("", |target| target.as_str())
+        .to_owned();
     let target = unversioned(&target).to_owned();
     let method = request.method().to_string();
     let body = request.into_body().collect().await.unwrap().to_bytes();
-    requests.lock().unwrap().push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
+    requests
+        .lock()
+        .push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
     let key = format!("{method} {}", target.split('?').next().unwrap_or_default());
-    let (status, text) = next(&mut responses.lock().unwrap(), &key);
-    Ok(Response::builder().status(status).body(Full::new(text.into())).unwrap())
+    let (status, text) = next(&mut responses.lock(), &key);
+    Ok(Response::builder()
+        .status(status)
+        .body(Full::new(text.into()))
+        .unwrap())
 }
 
 fn next(responses: &mut Responses, key: &str) -> (u16, String) {
     match responses.get_mut(key) {
         Some(list) if list.len() > 1 => list.pop_front().unwrap(),
         Some(list) => list[0].clone(),
-        None => (404, format!(r#"{{"message":"the test has no response to {key}"}}"#)),
+        None => (
+            404,
+            format!(r#"{{"message":"the test has no response to {key}"}}"#),
+        ),
     }
 }
 

@@ -13,12 +13,21 @@ async fn image_table_matches_docker_columns() {
     );
     let daemon = FakeDaemon::new(&[("GET /images/json", 200, &images)]);
     let listed = daemon.meshctl(&["images"]).await;
-    let rows: Vec<Vec<_>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
+    let rows: Vec<Vec<_>> = listed
+        .lines()
+        .map(|line| line.split_whitespace().collect())
+        .collect();
     assert_eq!(rows[0], ["REPOSITORY", "TAG", "IMAGE", "ID", "CREATED", "SIZE"]);
-    assert_eq!((&rows[1][..3], rows[1].last()), (&["me/app", "1", "0123456789ab"][..], Some(&"4.26MB")));
+    assert_eq!(
+        (&rows[1][..3], rows[1].last()),
+        (&["me/app", "1", "0123456789ab"][..], Some(&"4.26MB"))
+    );
     assert_eq!(rows[2][..2], ["app", "latest"]);
     assert_eq!(rows[3][..3], ["<none>", "<none>", "9123456789ab"]);
-    assert_eq!(daemon.meshctl(&["image", "ls", "-q"]).await, "0123456789ab\n9123456789ab\n");
+    assert_eq!(
+        daemon.meshctl(&["image", "ls", "-q"]).await,
+        "0123456789ab\n9123456789ab\n"
+    );
 }
 
 #[tokio::test]
@@ -31,8 +40,20 @@ async fn image_load_import_and_save_transfer_archives_intact() {
         ("POST /images/create", 200, &format!(r#"{{"status":"{ID}"}}"#)),
         ("GET /images/get", 200, "another archive"),
     ]);
-    assert_eq!(daemon.meshctl(&["image", "load", "-i", &path("in")]).await, "Loaded image: app:1\n");
-    let import = ["image", "import", &path("in"), "app:1", "-c", "USER www", "-c", "CMD [\"/a\"]"];
+    assert_eq!(
+        daemon.meshctl(&["image", "load", "-i", &path("in")]).await,
+        "Loaded image: app:1\n"
+    );
+    let import = [
+        "image",
+        "import",
+        &path("in"),
+        "app:1",
+        "-c",
+        "USER www",
+        "-c",
+        "CMD [\"/a\"]",
+    ];
     assert_eq!(daemon.meshctl(&import).await, format!("{ID}\n"));
     assert_eq!(
         daemon.changes(),
@@ -41,9 +62,18 @@ async fn image_load_import_and_save_transfer_archives_intact() {
             "POST /images/create?fromSrc=-&repo=app%3A1&message=&changes=USER%20www&changes=CMD%20%5B%22%2Fa%22%5D an archive",
         ]
     );
-    assert_eq!(daemon.meshctl(&["image", "save", "-o", &path("out"), "app:1", "me/b"]).await, "");
+    assert_eq!(
+        daemon
+            .meshctl(&["image", "save", "-o", &path("out"), "app:1", "me/b"])
+            .await,
+        ""
+    );
     assert_eq!(std::fs::read_to_string(path("out")).unwrap(), "another archive");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "no temporary file may remain");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        2,
+        "no temporary file may remain"
+    );
     let unreadable = daemon.meshctl(&["image", "load", "-i", &path("")]).await;
     assert!(unreadable.starts_with("cannot read "), "{unreadable}");
 }
@@ -60,11 +90,16 @@ async fn image_uploads_report_every_message_of_docker_engine() {
     );
 
     let failure = r#"{"error":"no space left"}"#;
-    let daemon =
-        FakeDaemon::new(&[("POST /images/load", 200, failure), ("POST /images/create", 200, failure)]);
+    let daemon = FakeDaemon::new(&[
+        ("POST /images/load", 200, failure),
+        ("POST /images/create", 200, failure),
+    ]);
     for command in [["image", "load", "-i", path], ["image", "import", path, "a:1"]] {
         let output = daemon.meshctl(&command).await;
-        assert!(output.contains("Error response from daemon: no space left"), "{output}");
+        assert!(
+            output.contains("Error response from daemon: no space left"),
+            "{output}"
+        );
     }
 }
 

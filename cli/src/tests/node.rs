@@ -27,12 +27,20 @@ async fn promote_command_keeps_waiting_when_the_leader_changes() {
         ("GET /info", 200, INFO),
         ("GET /nodes/n2", 200, &worker),
         ("GET /nodes/n2id", 200, &worker),
-        ("POST /nodes/n2id/update", 500, r#"{"code":"OutOfSequence","message":"update out of sequence"}"#),
+        (
+            "POST /nodes/n2id/update",
+            500,
+            r#"{"code":"OutOfSequence","message":"update out of sequence"}"#,
+        ),
         ("POST /nodes/n2id/update", 200, ""),
         // Script three responses to the CLI's watch requests. The first stream ends before the promotion has completed.
         // The second request fails because there is no leader. The third stream reports the completed promotion.
         ("GET /mesh/v1/watch", 200, &put(&wanted)),
-        ("GET /mesh/v1/watch", 503, r#"{"message":"The swarm does not have a leader."}"#),
+        (
+            "GET /mesh/v1/watch",
+            503,
+            r#"{"message":"The swarm does not have a leader."}"#,
+        ),
         ("GET /mesh/v1/watch", 200, &voting),
     ]);
     assert_eq!(
@@ -40,7 +48,11 @@ async fn promote_command_keeps_waiting_when_the_leader_changes() {
         "waiting until n2 is a manager (Ctrl-C does not cancel the change)\nNode n2 promoted to a manager in the swarm.\n"
     );
     let sent = daemon.changes();
-    assert_eq!(sent.len(), 2, "the update must be retried after a version conflict: {sent:?}");
+    assert_eq!(
+        sent.len(),
+        2,
+        "the update must be retried after a version conflict: {sent:?}"
+    );
     assert!(sent[1].contains(r#""Role":"manager""#), "{sent:?}");
 }
 
@@ -54,7 +66,10 @@ async fn promote_command_does_not_wait_if_node_is_down_or_already_manager() {
         ("GET /nodes/n2id", 200, &down),
         ("POST /nodes/n2id/update", 200, ""),
     ]);
-    assert_eq!(daemon.meshctl(&["node", "promote", "n2"]).await, "Node n2 is already a manager.\n");
+    assert_eq!(
+        daemon.meshctl(&["node", "promote", "n2"]).await,
+        "Node n2 is already a manager.\n"
+    );
     assert_eq!(daemon.changes(), Vec::<String>::new());
     assert_eq!(
         daemon.meshctl(&["node", "promote", "n3"]).await,
@@ -91,13 +106,19 @@ async fn self_demotion_succeeds_if_its_response_is_lost() {
     let worker = r#"{"code":"NotManager","message":"This node is not a swarm manager. Worker nodes can't be used to view state."}"#;
     // meshctl is connected to `n1id`. That node's role proves nothing about the demotion of `n2id`.
     for (id, is_demoted) in [("n1id", true), ("n2id", false)] {
-        let (manager, inspect) =
-            (node("manager", true, "ready").replace("n2id", id), format!("GET /nodes/{id}"));
+        let (manager, inspect) = (
+            node("manager", true, "ready").replace("n2id", id),
+            format!("GET /nodes/{id}"),
+        );
         let daemon = FakeDaemon::new(&[
             ("GET /info", 200, INFO),
             (&inspect, 200, &manager),
             (&inspect, 200, &manager),
-            (&format!("POST /nodes/{id}/update"), 503, r#"{"message":"the connection was lost"}"#),
+            (
+                &format!("POST /nodes/{id}/update"),
+                503,
+                r#"{"message":"the connection was lost"}"#,
+            ),
             (&inspect, 503, worker),
             ("GET /mesh/v1/watch", 503, worker),
         ]);
@@ -110,14 +131,23 @@ async fn self_demotion_succeeds_if_its_response_is_lost() {
 async fn demote_and_rm_errors_include_hints() {
     let manager = node("manager", true, "ready");
     let error_body = |code: &str, message: &str| format!(r#"{{"code":"{code}","message":"{message}"}}"#);
-    let last = error_body("LastManager", "attempting to demote the last manager of the swarm");
-    let quorum =
-        error_body("QuorumLoss", "can't remove member from the raft: this would result in a loss of quorum");
+    let last = error_body(
+        "LastManager",
+        "attempting to demote the last manager of the swarm",
+    );
+    let quorum = error_body(
+        "QuorumLoss",
+        "can't remove member from the raft: this would result in a loss of quorum",
+    );
     let daemon = FakeDaemon::new(&[
         ("GET /info", 200, INFO),
         ("GET /nodes/n2", 200, &manager),
         ("GET /nodes/n2id", 200, &manager),
-        ("GET /nodes/nope", 404, &error_body("NotFound", "node nope not found")),
+        (
+            "GET /nodes/nope",
+            404,
+            &error_body("NotFound", "node nope not found"),
+        ),
         ("POST /nodes/n2id/update", 400, &last),
         ("DELETE /nodes/n2", 400, &quorum),
     ]);
@@ -151,9 +181,6 @@ async fn promote_is_not_retried_if_failed_request_took_effect() {
     assert_eq!(daemon.changes().len(), 1);
 }
 
-const HOSTS: &str =
-    r#"[{"ID":"n2id","Description":{"Hostname":"n2"}},{"ID":"n3id","Description":{"Hostname":"n3"}}]"#;
-
 /// Returns the JSON of a task on node n2 that mounts the local volume `volume`.
 fn with_volume(name: &str, service: &str, volume: &str) -> String {
     format!(
@@ -163,8 +190,10 @@ fn with_volume(name: &str, service: &str, volume: &str) -> String {
 
 #[tokio::test]
 async fn drain_lists_volumes_that_will_move() {
-    let before = node("worker", false, "ready")
-        .replace(r#""ID":"n2id","#, r#""ID":"n2id","Description":{"Hostname":"n2"},"#);
+    let before = node("worker", false, "ready").replace(
+        r#""ID":"n2id","#,
+        r#""ID":"n2id","Description":{"Hostname":"n2"},"#,
+    );
     let tasks = [
         with_volume("shop_redis.1", "s1", "shop_data"),
         with_volume("shop_cache.1", "s2", "shop_cache"),
@@ -189,11 +218,18 @@ async fn drain_lists_volumes_that_will_move() {
             .contains("volume shop_data stays on n2; task shop_redis.1")
     );
     assert_eq!(
-        daemon.meshctl(&["node", "update", "--availability", "drain", "n2"]).await,
+        daemon
+            .meshctl(&["node", "update", "--availability", "drain", "n2"])
+            .await,
         "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\n\
          task shop_web.1 leaves a volume on n2, because its name depends on the node or the task\npinned\nn2\n"
     );
-    assert_eq!(daemon.meshctl(&["node", "update", "--availability", "pause", "n2"]).await, "n2\n");
+    assert_eq!(
+        daemon
+            .meshctl(&["node", "update", "--availability", "pause", "n2"])
+            .await,
+        "n2\n"
+    );
 }
 
 #[tokio::test]
@@ -201,16 +237,26 @@ async fn error_for_missing_volume_says_which_node_has_it() {
     let missing = r#"{"message":"get data: no such volume"}"#;
     let daemon = FakeDaemon::new(&[
         ("GET /info", 200, INFO),
-        ("GET /nodes", 200, HOSTS),
-        ("GET /tasks", 200, &format!("[{}]", with_volume("db.1", "s1", "data"))),
+        (
+            "GET /mesh/v1/volumes",
+            200,
+            r#"{"Volumes":[{"Name":"data","Node":"n2"}],"Warnings":[]}"#,
+        ),
         ("GET /volumes/data", 404, missing),
         ("GET /volumes/nope", 404, &missing.replace("data", "nope")),
         ("DELETE /volumes/data", 404, missing),
     ]);
     let error = "Error response from daemon: get data: no such volume\n";
     let elsewhere = "volume data is stored on n2; run the command there\n";
-    assert_eq!(daemon.meshctl(&["volume", "inspect", "data"]).await, format!("{error}[]\n{elsewhere}"));
-    assert_eq!(daemon.meshctl(&["volume", "rm", "data"]).await, format!("{error}{elsewhere}"));
+    assert_eq!(
+        daemon.meshctl(&["volume", "inspect", "data"]).await,
+        format!("{error}[]\n{elsewhere}")
+    );
+    let refusal = daemon.meshctl(&["volume", "rm", "--force", "data"]).await;
+    assert!(
+        refusal.contains("but on n2; to remove it there, add `--node n2`"),
+        "{refusal}"
+    );
     let unknown = format!("{}[]\n", error.replace("data", "nope"));
     assert_eq!(daemon.meshctl(&["volume", "inspect", "nope"]).await, unknown);
 }

@@ -43,12 +43,18 @@ impl Reference {
             self.blocks.push(description(command));
             if !command.has_subcommands() {
                 let usage = command.clone().render_usage().to_string();
-                self.blocks.push(format!("Usage: `{}`", usage.trim_start_matches("Usage: ")));
+                self.blocks
+                    .push(format!("Usage: `{}`", usage.trim_start_matches("Usage: ")));
             }
             let is_inherited = |arg: &Arg| {
                 arg.is_global_set() && parent.get_arguments().any(|it| it.get_id() == arg.get_id())
             };
-            self.add_options(&name, &arguments(command).filter(|arg| !is_inherited(arg)).collect::<Vec<_>>());
+            self.add_options(
+                &name,
+                &arguments(command)
+                    .filter(|arg| !is_inherited(arg))
+                    .collect::<Vec<_>>(),
+            );
             self.blocks.push(notes(command));
             self.add_subcommands(command, &name);
         }
@@ -56,9 +62,13 @@ impl Reference {
 
     fn add_options(&mut self, name: &str, arguments: &[&Arg]) {
         let table = page::table(["Option", "Description"], arguments.iter().copied().map(row));
-        let first = self.tables.entry(table.clone()).or_insert_with(|| name.to_owned());
+        let first = self
+            .tables
+            .entry(table.clone())
+            .or_insert_with(|| name.to_owned());
         if first != name && arguments.len() >= SHARED_OPTIONS_MIN {
-            self.blocks.push(format!("The options are the same as for {}.", link(first)));
+            self.blocks
+                .push(format!("The options are the same as for {}.", link(first)));
         } else {
             self.blocks.push(table);
         }
@@ -66,48 +76,83 @@ impl Reference {
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
+    command
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help")
+    command
+        .get_arguments()
+        .filter(|arg| !arg.is_hide_set() && arg.get_id() != "help")
 }
 
 fn link(name: &str) -> String {
-    format!("[`{}`](#{})", name.trim_start_matches("meshctl "), name.replace(' ', "-"))
+    format!(
+        "[`{}`](#{})",
+        name.trim_start_matches("meshctl "),
+        name.replace(' ', "-")
+    )
 }
 
 /// Converts help text to Markdown that ends with a full stop.
 fn sentence(help: Option<&StyledStr>) -> String {
     let help = help.map(ToString::to_string).unwrap_or_default();
     // Split the text at backticks. Parts with an odd index are code spans, which need no Markdown escaping.
-    let parts =
-        help.trim().trim_end_matches('.').split('`').enumerate().map(|(index, part)| match index % 2 {
+    let parts = help
+        .trim()
+        .trim_end_matches('.')
+        .split('`')
+        .enumerate()
+        .map(|(index, part)| match index % 2 {
             0 => part.replace('<', "\\<").replace('*', "\\*"),
             _ => part.to_owned(),
         });
-    if help.is_empty() { help.clone() } else { parts.collect::<Vec<_>>().join("`") + "." }
+    if help.is_empty() {
+        help.clone()
+    } else {
+        parts.collect::<Vec<_>>().join("`") + "."
+    }
 }
 
 fn code_list(values: impl Iterator<Item = impl AsRef<str>>) -> String {
-    values.map(|value| format!("`{}`", value.as_ref())).collect::<Vec<_>>().join(", ")
+    values
+        .map(|value| format!("`{}`", value.as_ref()))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Appends the sentence `HEADING: LIST.` to `text`, unless `list` is empty.
 fn append(text: String, heading: &str, list: &str) -> String {
-    if list.is_empty() { text } else { format!("{text} {heading}: {list}.") }
+    if list.is_empty() {
+        text
+    } else {
+        format!("{text} {heading}: {list}.")
+    }
 }
 
 fn description(command: &Command) -> String {
     let about = sentence(command.get_long_about().or(command.get_about()));
-    assert!(!about.is_empty(), "the command {} needs a doc comment", command.get_name());
+    assert!(
+        !about.is_empty(),
+        "the command {} needs a doc comment",
+        command.get_name()
+    );
     append(about, "Alias", &code_list(command.get_all_aliases()))
 }
 
 /// Returns the text that follows the options in `--help`, without the examples.
 fn notes(command: &Command) -> String {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let paragraphs = text.split("Examples:").next().unwrap().trim().split_terminator("\n\n");
+    let text = command
+        .get_after_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let paragraphs = text
+        .split("Examples:")
+        .next()
+        .unwrap()
+        .trim()
+        .split_terminator("\n\n");
     let paragraphs = paragraphs.map(|text| {
         if text.contains('\n') {
             format!("```text\n{text}\n```")
@@ -128,24 +173,47 @@ fn row(arg: &Arg) -> [String; 2] {
     if arg.get_action().takes_values() {
         let mut values = arg.get_possible_values();
         values.retain(|value| !["true", "false"].contains(&value.get_name()));
-        let values = values.iter().filter(|value| !value.is_hide_set() && !arg.is_hide_possible_values_set());
-        text = append(text, "Values", &code_list(values.map(clap::builder::PossibleValue::get_name)));
+        let values = values
+            .iter()
+            .filter(|value| !value.is_hide_set() && !arg.is_hide_possible_values_set());
+        text = append(
+            text,
+            "Values",
+            &code_list(values.map(clap::builder::PossibleValue::get_name)),
+        );
         let defaults = arg.get_default_values().iter().filter(|value| !value.is_empty());
-        text = append(text, "Default", &code_list(defaults.map(|value| value.to_string_lossy())));
+        text = append(
+            text,
+            "Default",
+            &code_list(defaults.map(|value| value.to_string_lossy())),
+        );
     }
     let variable = arg.get_env().map(|variable| variable.to_string_lossy());
-    [format!("`{name}`"), append(text, "Environment variable", &code_list(variable.into_iter()))]
+    [
+        format!("`{name}`"),
+        append(text, "Environment variable", &code_list(variable.into_iter())),
+    ]
 }
 
 #[test]
 fn cli_reference_page_is_current() {
     let mut command = Cli::command();
     command.build();
-    let mut reference = Reference { blocks: vec![INTRODUCTION.to_owned()], ..Reference::default() };
+    let mut reference = Reference {
+        blocks: vec![INTRODUCTION.to_owned()],
+        ..Reference::default()
+    };
     reference.add_options("meshctl", &arguments(&command).collect::<Vec<_>>());
-    let index = subcommands(&command)
-        .map(|it| [link(&format!("meshctl {}", it.get_name())), sentence(it.get_about())]);
-    reference.blocks.extend(["## Commands".to_owned(), page::table(["Command", "Description"], index)]);
+    let index = subcommands(&command).map(|it| {
+        [
+            link(&format!("meshctl {}", it.get_name())),
+            sentence(it.get_about()),
+        ]
+    });
+    reference.blocks.extend([
+        "## Commands".to_owned(),
+        page::table(["Command", "Description"], index),
+    ]);
     reference.add_subcommands(&command, "meshctl");
     page::check("cli.md", "meshctl", &reference.blocks);
 }

@@ -20,9 +20,18 @@ async fn create_uploads_file_as_secret_or_config() {
     let path = path.to_str().unwrap();
     let daemon = FakeDaemon::new(&[
         ("POST /secrets/create", 201, r#"{"ID":"s1id"}"#),
-        ("POST /configs/create", 409, r#"{"message":"config app already exists"}"#),
+        (
+            "POST /configs/create",
+            409,
+            r#"{"message":"config app already exists"}"#,
+        ),
     ]);
-    assert_eq!(daemon.meshctl(&["secret", "create", "-l", "tier=back", "key", path]).await, "s1id\n");
+    assert_eq!(
+        daemon
+            .meshctl(&["secret", "create", "-l", "tier=back", "key", path])
+            .await,
+        "s1id\n"
+    );
     assert_eq!(
         daemon.meshctl(&["config", "create", "app", path]).await,
         "Error response from daemon: config app already exists\n"
@@ -34,11 +43,23 @@ async fn create_uploads_file_as_secret_or_config() {
             r#"POST /configs/create {"Name":"app","Labels":{},"Data":"aHVudGVyMg=="}"#,
         ]
     );
-    let missing = daemon.meshctl(&["secret", "create", "key", "/nowhere/at/all"]).await;
-    assert_eq!(missing, "cannot read /nowhere/at/all: No such file or directory (os error 2)\n");
-    let refused = daemon.meshctl(&["secret", "create", "-d", "vault", "key", path]).await;
+    let missing = daemon
+        .meshctl(&["secret", "create", "key", "/nowhere/at/all"])
+        .await;
+    assert_eq!(
+        missing,
+        "cannot read /nowhere/at/all: No such file or directory (os error 2)\n"
+    );
+    let refused = daemon
+        .meshctl(&["secret", "create", "-d", "vault", "key", path])
+        .await;
     assert!(refused.starts_with("--driver is not supported"), "{refused}");
-    assert!(daemon.meshctl(&["secret", "create", "key"]).await.contains("<FILE|->"));
+    assert!(
+        daemon
+            .meshctl(&["secret", "create", "key"])
+            .await
+            .contains("<FILE|->")
+    );
     assert_eq!(daemon.changes(), Vec::<String>::new());
 }
 
@@ -50,20 +71,34 @@ async fn secret_create_limits_how_much_it_reads_from_dev_zero() {
         r#"{"message":"secret data must be larger than 0"}"#,
     )]);
     let output = daemon.meshctl(&["secret", "create", "key", "/dev/zero"]).await;
-    assert_eq!(output, "Error response from daemon: secret data must be larger than 0\n");
-    assert!(daemon.changes()[0].len() < 2 << 20, "the request must be smaller than 2 MiB");
+    assert_eq!(
+        output,
+        "Error response from daemon: secret data must be larger than 0\n"
+    );
+    assert!(
+        daemon.changes()[0].len() < 2 << 20,
+        "the request must be smaller than 2 MiB"
+    );
 }
 
 #[tokio::test]
 async fn secret_and_config_ls_output_matches_docker() {
     let daemon = FakeDaemon::new(&[("GET /secrets", 200, SECRETS), ("GET /configs", 200, CONFIGS)]);
     let listed = daemon.meshctl(&["secret", "ls"]).await;
-    let lines: Vec<Vec<_>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
+    let lines: Vec<Vec<_>> = listed
+        .lines()
+        .map(|line| line.split_whitespace().collect())
+        .collect();
     assert_eq!(lines[0], ["ID", "NAME", "DRIVER", "CREATED", "UPDATED"]);
-    assert_eq!((lines[1][0], lines[1][1], lines[2][0], lines[2][1]), ("s1id", "cert", "s2id", "key"));
+    assert_eq!(
+        (lines[1][0], lines[1][1], lines[2][0], lines[2][1]),
+        ("s1id", "cert", "s2id", "key")
+    );
     assert_eq!(daemon.meshctl(&["secret", "ls", "-q"]).await, "s1id\ns2id\n");
     assert_eq!(
-        daemon.meshctl(&["secret", "ls", "--format", "{{.Name}} {{.Labels}}"]).await,
+        daemon
+            .meshctl(&["secret", "ls", "--format", "{{.Name}} {{.Labels}}"])
+            .await,
         "cert \nkey tier=back\n"
     );
     let listed = daemon.meshctl(&["config", "ls", "-f", "name=app"]).await;
@@ -73,7 +108,11 @@ async fn secret_and_config_ls_output_matches_docker() {
 #[tokio::test]
 async fn inspect_and_rm_continue_after_error_for_one_secret_or_config() {
     let daemon = FakeDaemon::new(&[
-        ("GET /configs/app", 200, r#"{"ID":"c1id","Spec":{"Name":"app","Data":"YT0xCg=="}}"#),
+        (
+            "GET /configs/app",
+            200,
+            r#"{"ID":"c1id","Spec":{"Name":"app","Data":"YT0xCg=="}}"#,
+        ),
         ("GET /configs/nope", 404, r#"{"message":"config nope not found"}"#),
         (
             "DELETE /secrets/key",
@@ -81,15 +120,23 @@ async fn inspect_and_rm_continue_after_error_for_one_secret_or_config() {
             r#"{"code":"ContentInUse","message":"secret 'key' is in use by the following service: web"}"#,
         ),
         ("DELETE /secrets/cert", 204, ""),
-        ("DELETE /secrets/nope", 404, r#"{"message":"secret nope not found"}"#),
+        (
+            "DELETE /secrets/nope",
+            404,
+            r#"{"message":"secret nope not found"}"#,
+        ),
     ]);
     assert_eq!(
-        daemon.meshctl(&["config", "inspect", "nope", "app", "--format", "{{.Spec.Data}}"]).await,
+        daemon
+            .meshctl(&["config", "inspect", "nope", "app", "--format", "{{.Spec.Data}}"])
+            .await,
         "no such config: nope\nYT0xCg==\n"
     );
     let format = r#"{{printf "%s" .Spec.Data}}{{json .Spec.Data}}"#;
     assert_eq!(
-        daemon.meshctl(&["config", "inspect", "app", "--format", format]).await,
+        daemon
+            .meshctl(&["config", "inspect", "app", "--format", format])
+            .await,
         "a=1\n\"YT0xCg==\"\n"
     );
     let page = daemon.meshctl(&["config", "inspect", "--pretty", "app"]).await;
@@ -113,11 +160,21 @@ async fn service_create_resolves_secret_and_config_names() {
         ("POST /services/create", 201, r#"{"ID":"webid"}"#),
     ]);
     let create = |flags: &[&'static str]| {
-        let words: Vec<_> =
-            ["service", "create", "-d", "--name", "web"].iter().chain(flags).copied().collect();
+        let words: Vec<_> = ["service", "create", "-d", "--name", "web"]
+            .iter()
+            .chain(flags)
+            .copied()
+            .collect();
         [words, vec!["mesh/whoami:1"]].concat()
     };
-    let words = create(&["--secret", "source=key,target=k,mode=0400", "--secret", "cert", "--config", "app"]);
+    let words = create(&[
+        "--secret",
+        "source=key,target=k,mode=0400",
+        "--secret",
+        "cert",
+        "--config",
+        "app",
+    ]);
     assert_eq!(daemon.meshctl(&words).await, "webid\n");
     let sent = daemon.changes().concat();
     for part in [
@@ -178,7 +235,10 @@ async fn services_use_new_secret_after_secret_is_rotated() {
     let path = path.to_str().unwrap();
     let stack = r#""Name":"web","Labels":{"com.docker.stack.namespace":"shop"}"#;
     let web = WEB.replace(r#""Name":"web""#, stack);
-    let other = WEB.replace("webid", "otherid").replace("\"old\"", "\"other\"").replace("s0id", "s9id");
+    let other = WEB
+        .replace("webid", "otherid")
+        .replace("\"old\"", "\"other\"")
+        .replace("s0id", "s9id");
     let old = r#"{"ID":"s0id","Spec":{"Name":"old","Labels":{"tier":"back"}}}"#;
     let daemon = FakeDaemon::new(&[
         ("GET /secrets", 200, &format!("[{old}]")),
@@ -204,7 +264,10 @@ async fn services_use_new_secret_after_secret_is_rotated() {
         sent[1].starts_with("POST /services/webid/update?version=7 ") && sent[1].contains(reference),
         "{sent:?}"
     );
-    assert_eq!(daemon.meshctl(&["secret", "rotate", "-d", "nope", path]).await, "no such secret: nope\n");
+    assert_eq!(
+        daemon.meshctl(&["secret", "rotate", "-d", "nope", path]).await,
+        "no such secret: nope\n"
+    );
 
     let last = old.replace("\"old\"", "\"old.v18446744073709551615\"");
     let daemon = FakeDaemon::new(&[("GET /secrets", 200, &format!("[{old},{last}]"))]);

@@ -34,8 +34,18 @@ async fn service_create_prints_task_errors_until_a_task_is_running() {
         sent[0].starts_with(r#"POST /services/create {"Name":"","#),
         "the name must be empty so that the daemon generates one: {sent:?}"
     );
-    assert_eq!(daemon.meshctl(&["service", "create", "-q", "mesh/whoami:1"]).await, "s1\n");
-    assert_eq!(daemon.meshctl(&["service", "create", "-d", "mesh/whoami:1"]).await, "s1\n");
+    assert_eq!(
+        daemon
+            .meshctl(&["service", "create", "-q", "mesh/whoami:1"])
+            .await,
+        "s1\n"
+    );
+    assert_eq!(
+        daemon
+            .meshctl(&["service", "create", "-d", "mesh/whoami:1"])
+            .await,
+        "s1\n"
+    );
 }
 
 #[tokio::test]
@@ -44,7 +54,9 @@ async fn monitor_flag_waits_for_late_failure() {
         json!({"State": "Failed", "Reason": "FromTheFuture", "Message": "paused", "Error": "exit 1"});
     let daemon = rolling_out(&[json!({"State": "Monitoring"}), failed]);
     assert_eq!(
-        daemon.meshctl(&["service", "update", "-q", "--monitor", "--image", "a:2", "web"]).await,
+        daemon
+            .meshctl(&["service", "update", "-q", "--monitor", "--image", "a:2", "web"])
+            .await,
         "web\npaused: exit 1\n"
     );
     assert!(daemon.changes()[0].starts_with("POST /services/s1/update?version=7&refreshImage=1 "));
@@ -53,12 +65,17 @@ async fn monitor_flag_waits_for_late_failure() {
 #[tokio::test]
 async fn service_rollback_is_equivalent_to_update_with_rollback_flag() {
     let daemon = rolling_out(&[json!({"State": "Complete", "Message": "done"})]);
-    for words in [&["service", "rollback", "web"][..], &["service", "update", "--rollback", "web"]] {
+    for words in [
+        &["service", "rollback", "web"][..],
+        &["service", "update", "--rollback", "web"],
+    ] {
         assert_eq!(daemon.meshctl(words).await, "web\ndone\n");
         assert!(daemon.changes()[0].starts_with("POST /services/s1/update?version=7&rollback=previous "));
     }
     assert_eq!(
-        daemon.meshctl(&["service", "update", "--rollback", "--image", "a:2", "web"]).await,
+        daemon
+            .meshctl(&["service", "update", "--rollback", "--image", "a:2", "web"])
+            .await,
         "other flags may not be combined with --rollback\n"
     );
     assert_eq!(daemon.changes(), Vec::<String>::new());
@@ -78,16 +95,29 @@ async fn missing_daemon_socket_is_reported_in_one_line() {
     let daemon = FakeDaemon::new(&[]);
     daemon.remove_socket();
     let output = daemon.meshctl(&["service", "create", "mesh/whoami:1"]).await;
-    assert!(output.starts_with("Cannot connect to the mesh daemon at unix://"), "{output}");
+    assert!(
+        output.starts_with("Cannot connect to the mesh daemon at unix://"),
+        "{output}"
+    );
     assert_eq!(output.lines().count(), 1, "{output}");
 }
 
 #[tokio::test]
 async fn mount_flag_parses_quoted_fields_like_docker() {
-    let daemon =
-        FakeDaemon::new(&[("HEAD /_ping", 200, ""), ("POST /services/create", 201, r#"{"ID":"s1"}"#)]);
+    let daemon = FakeDaemon::new(&[
+        ("HEAD /_ping", 200, ""),
+        ("POST /services/create", 201, r#"{"ID":"s1"}"#),
+    ]);
     let mount = r#"src=nfs,"dst=/a ""b""",volume-opt=type=nfs,"volume-opt=o=addr=192.0.2.1,rw,nfsvers=4""#;
-    let arguments = ["service", "create", "--detach", "--no-resolve-image", "--mount", mount, "a:1"];
+    let arguments = [
+        "service",
+        "create",
+        "--detach",
+        "--no-resolve-image",
+        "--mount",
+        mount,
+        "a:1",
+    ];
     let sent_mounts = || {
         let request = daemon.changes().pop().unwrap();
         let body: serde_json::Value = serde_json::from_str(&request[request.find('{').unwrap()..]).unwrap();

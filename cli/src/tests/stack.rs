@@ -23,7 +23,9 @@ const DEPLOY: &str = "POST /mesh/v1/stacks/shop/deploy";
 
 /// Returns the body of the deployment, which must be the only change that the daemon has received.
 fn deployed(daemon: &FakeDaemon) -> Value {
-    let [change] = &daemon.changes()[..] else { panic!("expected one change") };
+    let [change] = &daemon.changes()[..] else {
+        panic!("expected one change")
+    };
     serde_json::from_str(change.strip_prefix(DEPLOY).unwrap()).unwrap()
 }
 
@@ -38,12 +40,21 @@ fn as_single_requests(mut stack: Value) -> BTreeSet<String> {
             it[format!("{kind}ID")] = format!("id-{}", it[format!("{kind}Name")].as_str().unwrap()).into();
         }
     }
-    let objects = ["Networks", "Secrets", "Configs", "Services"].into_iter().flat_map(|list| {
-        let request =
-            move |it: &Value| format!("{}/create {}", list.to_lowercase(), without_empty_fields(it.clone()));
-        stack[list].as_array().unwrap().iter().map(request)
-    });
-    objects.map(|request| request.replace(FOLDER, "$FOLDER")).collect()
+    let objects = ["Networks", "Secrets", "Configs", "Services"]
+        .into_iter()
+        .flat_map(|list| {
+            let request = move |it: &Value| {
+                format!(
+                    "{}/create {}",
+                    list.to_lowercase(),
+                    without_empty_fields(it.clone())
+                )
+            };
+            stack[list].as_array().unwrap().iter().map(request)
+        });
+    objects
+        .map(|request| request.replace(FOLDER, "$FOLDER"))
+        .collect()
 }
 
 /// Starts a fake daemon on which the stack has not been deployed yet.
@@ -54,11 +65,23 @@ fn empty_daemon() -> FakeDaemon {
         ("HEAD /_ping", 200, ""),
         ("GET /info", 200, r#"{"Swarm":{"ControlAvailable":true}}"#),
         ("GET /services", 200, "[]"),
-        ("GET /networks", 200, r#"[{"Name":"partner-net","Scope":"swarm"}]"#),
+        (
+            "GET /networks",
+            200,
+            r#"[{"Name":"partner-net","Scope":"swarm"}]"#,
+        ),
         ("GET /mesh/v1/volumes", 200, r#"{"Volumes":[],"Warnings":[]}"#),
-        ("GET /networks/partner-net", 200, r#"{"Name":"partner-net","Scope":"swarm"}"#),
+        (
+            "GET /networks/partner-net",
+            200,
+            r#"{"Name":"partner-net","Scope":"swarm"}"#,
+        ),
         ("GET /secrets", 200, secrets),
-        ("GET /configs", 200, r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#),
+        (
+            "GET /configs",
+            200,
+            r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#,
+        ),
         (STATUS, 200, "{}"),
         (PLAN, 200, "{}"),
         (DEPLOY, 200, r#"{"Revision":2}"#),
@@ -77,24 +100,52 @@ async fn docker(daemon: &FakeDaemon, arguments: &[String]) -> String {
 }
 
 fn arguments(verb: &str, files: &[&str]) -> Vec<String> {
-    let files = files.iter().flat_map(|file| ["-c".to_owned(), format!("{FOLDER}/{file}")]);
-    ["stack", verb].into_iter().map(str::to_owned).chain(files).collect()
+    let files = files
+        .iter()
+        .flat_map(|file| ["-c".to_owned(), format!("{FOLDER}/{file}")]);
+    ["stack", verb]
+        .into_iter()
+        .map(str::to_owned)
+        .chain(files)
+        .collect()
+}
+
+fn in_swarm_dialect(arguments: &[String]) -> Vec<&str> {
+    arguments
+        .iter()
+        .map(String::as_str)
+        .chain(["--dialect=swarm"])
+        .collect()
 }
 
 /// Returns the POST requests that the daemon received, normalized for comparison. Empty fields are removed, and the
 /// fixture directory is replaced with `$FOLDER`.
 fn requests(daemon: &FakeDaemon) -> BTreeSet<String> {
     let request = |line: String| {
-        let (target, body) = line.strip_prefix("POST /").and_then(|line| line.split_once(' ')).unwrap();
-        format!("{target} {}", without_empty_fields(serde_json::from_str(body).unwrap()))
-            .replace(FOLDER, "$FOLDER")
+        let (target, body) = line
+            .strip_prefix("POST /")
+            .and_then(|line| line.split_once(' '))
+            .unwrap();
+        format!(
+            "{target} {}",
+            without_empty_fields(serde_json::from_str(body).unwrap())
+        )
+        .replace(FOLDER, "$FOLDER")
     };
-    daemon.changes().into_iter().filter(|line| line.starts_with("POST ")).map(request).collect()
+    daemon
+        .changes()
+        .into_iter()
+        .filter(|line| line.starts_with("POST "))
+        .map(request)
+        .collect()
 }
 
 /// Removes the leading warnings, which Docker does not print.
 fn without_warnings(output: &str) -> String {
-    output.split_inclusive('\n').skip_while(|line| line.starts_with("warning: ")).collect()
+    output
+        .split_inclusive('\n')
+        .skip_while(|line| line.starts_with("warning: "))
+        .collect()
 }
 
 fn recorded(file: &str) -> String {
@@ -107,11 +158,18 @@ async fn stack_config_output_matches_docker() {
     for (name, files) in CASES {
         let arguments = arguments("config", files);
         let expected = recorded(&format!("{name}.config")).replace("$FOLDER", FOLDER);
-        let words: Vec<_> = arguments.iter().map(String::as_str).collect();
-        assert_eq!(without_warnings(&daemon.meshctl(&words).await), expected, "{name}");
+        let words = in_swarm_dialect(&arguments);
+        assert_eq!(
+            without_warnings(&daemon.meshctl(&words).await),
+            expected,
+            "{name}"
+        );
         // Docker 26, which Debian 13 has, indents lists differently from the recorded Docker 28.
-        let unindented =
-            |text: &str| text.lines().map(|line| line.trim_start().to_owned()).collect::<Vec<_>>();
+        let unindented = |text: &str| {
+            text.lines()
+                .map(|line| line.trim_start().to_owned())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             unindented(&docker(&daemon, &arguments).await),
             unindented(&expected),
@@ -123,14 +181,23 @@ async fn stack_config_output_matches_docker() {
 #[tokio::test]
 async fn stack_deploy_sends_same_requests_as_docker() {
     for (name, files) in CASES {
-        let arguments = [arguments("deploy", files), vec!["--detach".to_owned(), "shop".to_owned()]].concat();
-        let expected: BTreeSet<String> =
-            recorded(&format!("{name}.requests")).lines().map(str::to_owned).collect();
+        let arguments = [
+            arguments("deploy", files),
+            vec!["--detach".to_owned(), "shop".to_owned()],
+        ]
+        .concat();
+        let expected: BTreeSet<String> = recorded(&format!("{name}.requests"))
+            .lines()
+            .map(str::to_owned)
+            .collect();
         let daemon = empty_daemon();
-        let words: Vec<_> = arguments.iter().map(String::as_str).collect();
+        let words = in_swarm_dialect(&arguments);
         let output = daemon.meshctl(&words).await;
         assert_eq!(as_single_requests(deployed(&daemon)), expected, "{output}");
-        assert!(without_warnings(&output).starts_with("Creating network shop_"), "{output}");
+        assert!(
+            without_warnings(&output).starts_with("Creating network shop_"),
+            "{output}"
+        );
         docker(&daemon, &arguments).await;
         assert_eq!(
             requests(&daemon),
@@ -165,7 +232,11 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
         ("DELETE /services/oldid", 200, ""),
         ("DELETE /services/webid", 200, ""),
         ("DELETE /secrets/keyid", 204, ""),
-        ("DELETE /networks/netid", 403, r#"{"message":"network shop_default is in use by task x"}"#),
+        (
+            "DELETE /networks/netid",
+            403,
+            r#"{"message":"network shop_default is in use by task x"}"#,
+        ),
     ]);
     (daemon, dir, path.to_str().unwrap().to_owned())
 }
@@ -178,7 +249,9 @@ async fn flags_select_how_images_are_resolved() {
         ("changed", json!(["app:1@sha256:abc", true, false])),
         ("never", json!(["app:1@sha256:abc", false, false])),
     ] {
-        daemon.meshctl(&["stack", "up", "-d", "-c", &path, "--resolve-image", flag, "shop"]).await;
+        daemon
+            .meshctl(&["stack", "up", "-d", "-c", &path, "--resolve-image", flag, "shop"])
+            .await;
         let stack = deployed(&daemon);
         let lookup = &stack["Images"]["shop_web"];
         let image = &stack["Services"][0]["TaskTemplate"]["ContainerSpec"]["Image"];
@@ -194,7 +267,8 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},{reuse},"#), 1);
     for (services, version, flag, is_compose) in [
         ("[]", "", "-q", true),
-        ("[]", "version: '3.8'", "-q", false),
+        ("[]", "version: '3.8'", "-q", true),
+        ("[]", "", "--dialect=swarm", false),
         (SERVICES, "", "-q", false),
         (SERVICES, "", "--dialect=compose", true),
         (&recorded, "version: '3.8'", "-q", true),
@@ -203,10 +277,19 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     ] {
         daemon.set("GET /services", 200, services);
         std::fs::write(&path, format!("{version}\nservices: {{web: {{image: 'app:1'}}}}")).unwrap();
-        let output = daemon.meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"]).await;
+        let output = daemon
+            .meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"])
+            .await;
         let change = daemon.changes().remove(0);
-        assert_eq!(change.contains(label), is_compose, "{services} {version} {flag} {output}");
-        assert!(change.contains(&reuse) || services != recorded, "anonymous volumes should stay in use");
+        assert_eq!(
+            change.contains(label),
+            is_compose,
+            "{services} {version} {flag} {output}"
+        );
+        assert!(
+            change.contains(&reuse) || services != recorded,
+            "anonymous volumes should stay in use"
+        );
     }
 }
 
@@ -214,7 +297,10 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
 async fn generated_image_name_is_never_pulled() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {build: .}}\n");
     let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
-    assert!(output.contains("has no image yet; add --build") && daemon.changes().is_empty(), "{output}");
+    assert!(
+        output.contains("has no image yet; add --build") && daemon.changes().is_empty(),
+        "{output}"
+    );
 }
 
 #[tokio::test]
@@ -222,12 +308,20 @@ async fn new_service_gets_the_build_that_the_stack_runs() {
     let (daemon, _dir, path) =
         daemon_with_stack("services: {web: {image: 'app:1', build: .}, worker: {image: 'app:1'}}\n");
     daemon.set(STATUS, 200, r#"{"Revisions":[{"Number":1}]}"#);
-    let output = daemon.meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"]).await;
+    let output = daemon
+        .meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"])
+        .await;
     let stack = deployed(&daemon);
     for service in stack["Services"].as_array().unwrap() {
-        assert_eq!(service["TaskTemplate"]["ContainerSpec"]["Image"], "app:1@sha256:abc", "{output}");
+        assert_eq!(
+            service["TaskTemplate"]["ContainerSpec"]["Image"], "app:1@sha256:abc",
+            "{output}"
+        );
     }
-    assert!(output.contains("Service shop_worker gets the built image of shop_web"), "{output}");
+    assert!(
+        output.contains("Service shop_worker gets the built image of shop_web"),
+        "{output}"
+    );
 }
 
 #[tokio::test]
@@ -244,25 +338,45 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
     let diff = daemon.meshctl(&["stack", "diff", "-c", &path, "shop"]).await;
     assert!(diff.ends_with(&format!("! {blocked}\n")), "{diff}");
     let stopped = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
-    assert!(stopped.contains(blocked) && daemon.changes().is_empty(), "{stopped}");
+    assert!(
+        stopped.contains(blocked) && daemon.changes().is_empty(),
+        "{stopped}"
+    );
     for flag in ["--confirm-blocking", "--prune"] {
-        let output = daemon.meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"]).await;
+        let output = daemon
+            .meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"])
+            .await;
         assert!(daemon.changes().len() == 1, "{output}");
     }
     daemon.set(PLAN, 200, "{}");
     daemon.set(
         "GET /mesh/v1/map",
         200,
-        &map.replace("Caller", "@").replace("Target", "Caller").replace('@', "Target"),
+        &map.replace("Caller", "@")
+            .replace("Target", "Caller")
+            .replace('@', "Target"),
     );
-    let stopped = daemon.meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"]).await;
-    assert!(stopped.contains("blocks shop_web -> shop_old:80") && daemon.changes().is_empty(), "{stopped}");
+    let stopped = daemon
+        .meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"])
+        .await;
+    assert!(
+        stopped.contains("blocks shop_web -> shop_old:80") && daemon.changes().is_empty(),
+        "{stopped}"
+    );
 
-    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, r#"{"Services":[{"Spec":{"Name":"shop_web"}}]}"#);
-    let stopped = daemon.meshctl(&["stack", "rollback", "-d", "--prune", "shop"]).await;
+    daemon.set(
+        "POST /mesh/v1/stacks/shop/rollback",
+        200,
+        r#"{"Services":[{"Spec":{"Name":"shop_web"}}]}"#,
+    );
+    let stopped = daemon
+        .meshctl(&["stack", "rollback", "-d", "--prune", "shop"])
+        .await;
     assert!(stopped.contains("blocks shop_web -> shop_old:80"), "{stopped}");
     assert!(matches!(&daemon.changes()[..], [plan] if plan.contains("dryRun=1")));
-    daemon.meshctl(&["stack", "rollback", "-d", "--prune", "--confirm-blocking", "shop"]).await;
+    daemon
+        .meshctl(&["stack", "rollback", "-d", "--prune", "--confirm-blocking", "shop"])
+        .await;
     assert!(matches!(&daemon.changes()[..], [_, done] if !done.contains("dryRun")));
 }
 
@@ -278,7 +392,11 @@ async fn removing_an_authentication_service_warns_about_its_routes() {
     );
     daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, &plan);
     for (services, command, warns) in [
-        (&before, &["stack", "diff", "--prune", "-c", &path, "shop"][..], true),
+        (
+            &before,
+            &["stack", "diff", "--prune", "-c", &path, "shop"][..],
+            true,
+        ),
         (&before, &["service", "rm", "unrelated"], false),
         (&after, &["service", "rm", "oldid"], true),
         (&after, &["stack", "rm", "shop"], true),
@@ -300,9 +418,24 @@ async fn deployment_ends_with_one_verdict() {
     let held =
         json!({"Service": "web", "State": "Held", "Reason": "Canary", "Notes": ["canary: promote it"]});
     for (number, state, services, expected) in [
-        (2, "Complete", json!([]), "Stack shop runs revision 2.\n  https://a\n"),
-        (3, "Complete", json!([]), "Revision 2 of stack shop was replaced or removed"),
-        (2, "Held", json!([held]), "web: canary: promote it\nRevision 2 of stack shop is held"),
+        (
+            2,
+            "Complete",
+            json!([]),
+            "Stack shop runs revision 2.\n  https://a\n",
+        ),
+        (
+            3,
+            "Complete",
+            json!([]),
+            "Revision 2 of stack shop was replaced or removed",
+        ),
+        (
+            2,
+            "Held",
+            json!([held]),
+            "web: canary: promote it\nRevision 2 of stack shop is held",
+        ),
         (
             2,
             "Failed",
@@ -322,15 +455,23 @@ async fn deployment_ends_with_one_verdict() {
 #[tokio::test]
 async fn deployment_waits_for_spare_copies() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    daemon.set(STATUS, 200, "{\"State\":\"Complete\",\"Revisions\":[{\"Number\":2}]}\n");
+    daemon.set(
+        STATUS,
+        200,
+        "{\"State\":\"Complete\",\"Revisions\":[{\"Number\":2}]}\n",
+    );
     daemon.set(SOLE_COPIES, 200, r#"{"app:1":"n1"}"#);
     daemon.add(SOLE_COPIES, 200, "{}");
     daemon.add(SOLE_COPIES, 500, r#"{"message":"no leader"}"#);
-    for expected in
-        ["Waiting for a manager to copy image app:1 from node n1\n", "warning: cannot check the spare"]
-    {
+    for expected in [
+        "Waiting for a manager to copy image app:1 from node n1\n",
+        "warning: cannot check the spare",
+    ] {
         let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
-        assert!(output.starts_with(expected) && output.ends_with("runs revision 2.\n"), "{output}");
+        assert!(
+            output.starts_with(expected) && output.ends_with("runs revision 2.\n"),
+            "{output}"
+        );
     }
 }
 
@@ -344,7 +485,9 @@ async fn deploy_warns_when_it_reverts_a_secret_to_an_older_version() {
         200,
         &json!({"Services": [{"Current": spec("key.v2"), "Spec": spec("key")}]}).to_string(),
     );
-    let output = daemon.meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"]).await;
+    let output = daemon
+        .meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"])
+        .await;
     assert!(
         output.contains("service web will be reverted from secret key.v2 to key; to keep the new"),
         "{output}"
@@ -362,7 +505,11 @@ async fn stack_config_works_without_daemon() {
 #[tokio::test]
 async fn errors_from_stack_commands_contain_their_cause() {
     let (daemon, dir, path) = daemon_with_stack("secrets: {key: {file: stack.yml}}\n");
-    daemon.set(PLAN, 200, r#"{"Problem":{"Kind":"secret","Name":"shop_key","Message":"too large"}}"#);
+    daemon.set(
+        PLAN,
+        200,
+        r#"{"Problem":{"Kind":"secret","Name":"shop_key","Message":"too large"}}"#,
+    );
     let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
     assert!(
         output.contains("secrets.key") && output.contains("too large") && daemon.changes().is_empty(),
@@ -374,19 +521,40 @@ async fn errors_from_stack_commands_contain_their_cause() {
     )
     .unwrap();
     let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
-    assert!(output.starts_with("network \"n\" is declared as external, but could not be found."), "{output}");
-    assert!(daemon.meshctl(&["stack", "deploy", "shop"]).await.contains("--compose-file <FILE>"));
-    assert!(daemon.meshctl(&["stack", "ps", "' '"]).await.contains("invalid stack name: \"' '\""));
+    assert!(
+        output.starts_with("network \"n\" is declared as external, but could not be found."),
+        "{output}"
+    );
+    assert!(
+        daemon
+            .meshctl(&["stack", "deploy", "shop"])
+            .await
+            .contains("--compose-file <FILE>")
+    );
+    assert!(
+        daemon
+            .meshctl(&["stack", "ps", "' '"])
+            .await
+            .contains("invalid stack name: \"' '\"")
+    );
     drop(dir);
     let output = daemon.meshctl(&["stack", "config", "-c", &path]).await;
-    assert_eq!(output, format!("cannot read {path}: No such file or directory (os error 2)\n"));
+    assert_eq!(
+        output,
+        format!("cannot read {path}: No such file or directory (os error 2)\n")
+    );
 }
 
 #[tokio::test]
 async fn stacks_can_be_listed_and_removed() {
     let (daemon, ..) = daemon_with_stack("");
-    assert_eq!(daemon.meshctl(&["stack", "ls"]).await, "NAME      SERVICES\nshop      2\n");
-    let services = daemon.meshctl(&["stack", "services", "--format", "{{.Name}}", "shop"]).await;
+    assert_eq!(
+        daemon.meshctl(&["stack", "ls"]).await,
+        "NAME      SERVICES\nshop      2\n"
+    );
+    let services = daemon
+        .meshctl(&["stack", "services", "--format", "{{.Name}}", "shop"])
+        .await;
     assert_eq!(services, "shop_old\nshop_web\n");
     assert_eq!(
         daemon.meshctl(&["stack", "rm", "shop"]).await,
@@ -405,6 +573,12 @@ async fn stacks_can_be_listed_and_removed() {
         nothing.meshctl(&["stack", "down", "a", "b"]).await,
         "Nothing found in stack: a\nNothing found in stack: b\n"
     );
-    assert_eq!(nothing.meshctl(&["stack", "services", "a"]).await, "Nothing found in stack: a\n");
-    assert_eq!(nothing.meshctl(&["stack", "ps", "a"]).await, "nothing found in stack: a\n");
+    assert_eq!(
+        nothing.meshctl(&["stack", "services", "a"]).await,
+        "Nothing found in stack: a\n"
+    );
+    assert_eq!(
+        nothing.meshctl(&["stack", "ps", "a"]).await,
+        "nothing found in stack: a\n"
+    );
 }

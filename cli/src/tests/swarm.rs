@@ -23,7 +23,9 @@ async fn init_prints_join_and_unlock_instructions() {
         ("GET /swarm/unlockkey", 200, r#"{"UnlockKey":"SWMKEY-1-abc"}"#),
     ]);
     assert_eq!(
-        daemon.meshctl(&["swarm", "init", "--autolock", "--cert-expiry", "720h"]).await,
+        daemon
+            .meshctl(&["swarm", "init", "--autolock", "--cert-expiry", "720h"])
+            .await,
         "Swarm initialized: current node (n1id) is now a manager.\n\
          Encryption between nodes is off, because this node advertises a private address.\n\
          If the network is not trusted, run 'meshctl swarm update --encryption on'.\n\
@@ -38,7 +40,11 @@ async fn init_prints_join_and_unlock_instructions() {
          will not be able to restart the manager.\n"
     );
     let sent = daemon.changes().remove(0);
-    for part in [r#""AutoLockManagers":true"#, r#""NodeCertExpiry":2592000000000000"#, r#""SubnetSize":24"#] {
+    for part in [
+        r#""AutoLockManagers":true"#,
+        r#""NodeCertExpiry":2592000000000000"#,
+        r#""SubnetSize":24"#,
+    ] {
         assert!(sent.contains(part), "{sent}");
     }
 }
@@ -87,8 +93,14 @@ async fn unlock_key_is_printed_when_autolock_is_enabled_or_key_is_rotated() {
         ("GET /swarm/unlockkey", 200, key),
     ]);
     let output = daemon.meshctl(&["swarm", "update", "--autolock"]).await;
-    assert!(output.starts_with("Swarm updated.\nTo unlock a swarm manager after it restarts"), "{output}");
-    assert_eq!(daemon.meshctl(&["swarm", "unlock-key", "-q"]).await, "SWMKEY-1-abc\n");
+    assert!(
+        output.starts_with("Swarm updated.\nTo unlock a swarm manager after it restarts"),
+        "{output}"
+    );
+    assert_eq!(
+        daemon.meshctl(&["swarm", "unlock-key", "-q"]).await,
+        "SWMKEY-1-abc\n"
+    );
     daemon.changes();
     let output = daemon.meshctl(&["swarm", "unlock-key", "--rotate"]).await;
     assert!(
@@ -96,13 +108,18 @@ async fn unlock_key_is_printed_when_autolock_is_enabled_or_key_is_rotated() {
         "{output}"
     );
     let sent = daemon.changes().remove(0);
-    assert!(sent.contains("version=7") && sent.contains("rotateManagerUnlockKey=true"), "{sent}");
+    assert!(
+        sent.contains("version=7") && sent.contains("rotateManagerUnlockKey=true"),
+        "{sent}"
+    );
 }
 
 #[tokio::test]
 async fn unlock_key_command_fails_if_autolock_is_disabled() {
-    let daemon =
-        FakeDaemon::new(&[("GET /swarm", 200, SWARM), ("GET /swarm/unlockkey", 200, r#"{"UnlockKey":""}"#)]);
+    let daemon = FakeDaemon::new(&[
+        ("GET /swarm", 200, SWARM),
+        ("GET /swarm/unlockkey", 200, r#"{"UnlockKey":""}"#),
+    ]);
     assert_eq!(
         daemon.meshctl(&["swarm", "unlock-key"]).await,
         "no unlock key is set (turn on autolock with `meshctl swarm update --autolock`)\n"
@@ -117,10 +134,18 @@ async fn unlock_key_command_fails_if_autolock_is_disabled() {
 #[tokio::test]
 async fn unlock_command_fails_if_node_is_not_locked() {
     let state = |word: &str| INFO.replace("active", word);
-    let daemon =
-        FakeDaemon::new(&[("GET /info", 200, &state("inactive")), ("GET /info", 200, &state("active"))]);
-    assert_eq!(daemon.meshctl(&["swarm", "unlock"]).await, "this node is not part of a swarm\n");
-    assert_eq!(daemon.meshctl(&["swarm", "unlock"]).await, "swarm is not locked\n");
+    let daemon = FakeDaemon::new(&[
+        ("GET /info", 200, &state("inactive")),
+        ("GET /info", 200, &state("active")),
+    ]);
+    assert_eq!(
+        daemon.meshctl(&["swarm", "unlock"]).await,
+        "this node is not part of a swarm\n"
+    );
+    assert_eq!(
+        daemon.meshctl(&["swarm", "unlock"]).await,
+        "swarm is not locked\n"
+    );
     assert_eq!(daemon.changes(), Vec::<String>::new());
 }
 
@@ -132,14 +157,22 @@ async fn join_token_command_prints_and_rotates_token() {
         ("GET /nodes/n1id", 200, NODE),
         ("POST /swarm/update", 200, ""),
     ]);
-    assert_eq!(daemon.meshctl(&["swarm", "join-token", "-q", "manager"]).await, "SWMTKN-1-m\n");
     assert_eq!(
-        daemon.meshctl(&["swarm", "join-token", "--rotate", "manager"]).await,
+        daemon.meshctl(&["swarm", "join-token", "-q", "manager"]).await,
+        "SWMTKN-1-m\n"
+    );
+    assert_eq!(
+        daemon
+            .meshctl(&["swarm", "join-token", "--rotate", "manager"])
+            .await,
         "Successfully rotated manager join token.\n\nTo add a manager to this swarm, run the following command:\n\n    \
          meshctl swarm join --token SWMTKN-1-m 192.0.2.11:2377\n\n"
     );
     let sent = daemon.changes().remove(0);
-    assert!(sent.contains("rotateWorkerToken=false&rotateManagerToken=true"), "{sent}");
+    assert!(
+        sent.contains("rotateWorkerToken=false&rotateManagerToken=true"),
+        "{sent}"
+    );
 }
 
 #[tokio::test]
@@ -175,7 +208,9 @@ async fn force_new_cluster_dry_run_prints_preview() {
     let preview =
         r#"{"Dropped":[{"NodeID":"b","Hostname":"n2","Addr":"192.0.2.12:2377"}],"Index":9,"Nodes":2}"#;
     let daemon = FakeDaemon::new(&[("POST /swarm/init", 200, preview)]);
-    let output = daemon.meshctl(&["swarm", "init", "--force-new-cluster", "--dry-run"]).await;
+    let output = daemon
+        .meshctl(&["swarm", "init", "--force-new-cluster", "--dry-run"])
+        .await;
     assert!(
         output.contains("Nothing was changed.") && output.contains("  n2 b 192.0.2.12:2377\n"),
         "{output}"
@@ -190,7 +225,9 @@ async fn force_new_cluster_dry_run_prints_preview() {
 #[tokio::test]
 async fn join_rejects_empty_token() {
     let daemon = FakeDaemon::new(&[]);
-    let output = daemon.meshctl(&["swarm", "join", "--token", "", "192.0.2.11"]).await;
+    let output = daemon
+        .meshctl(&["swarm", "join", "--token", "", "192.0.2.11"])
+        .await;
     assert!(output.contains("the join token is empty"), "{output}");
 }
 
@@ -198,12 +235,24 @@ async fn join_rejects_empty_token() {
 async fn join_command_sends_its_options_and_prints_node_role() {
     let worker = INFO.replace("true", "false");
     let daemon = FakeDaemon::new(&[("POST /swarm/join", 200, ""), ("GET /info", 200, &worker)]);
-    let words =
-        ["swarm", "join", "--token", "SWMTKN-1-x", "--availability", "drain", "--data-path-addr", "eth1"];
+    let words = [
+        "swarm",
+        "join",
+        "--token",
+        "SWMTKN-1-x",
+        "--availability",
+        "drain",
+        "--data-path-addr",
+        "eth1",
+    ];
     let output = daemon.meshctl(&[&words[..], &["192.0.2.11"]].concat()).await;
     assert_eq!(output, "This node joined a swarm as a worker.\n");
     let sent = daemon.changes().remove(0);
-    for part in [r#""Availability":"drain""#, r#""DataPathAddr":"eth1""#, r#""RemoteAddrs":["192.0.2.11"]"#] {
+    for part in [
+        r#""Availability":"drain""#,
+        r#""DataPathAddr":"eth1""#,
+        r#""RemoteAddrs":["192.0.2.11"]"#,
+    ] {
         assert!(sent.contains(part), "{sent}");
     }
 }
@@ -219,7 +268,10 @@ async fn encryption_update_waits_and_names_down_nodes() {
         ("POST /swarm/update", 200, ""),
     ]);
     let output = daemon.meshctl(&["swarm", "update", "--encryption", "on"]).await;
-    assert!(output.contains("node n3 is down") && output.contains("nodes is on."), "{output}");
+    assert!(
+        output.contains("node n3 is down") && output.contains("nodes is on."),
+        "{output}"
+    );
     let output = daemon.meshctl(&["swarm", "update", "--encryption", "off"]).await;
     assert!(output.contains("encryption was not turned off"), "{output}");
 }

@@ -17,10 +17,17 @@ fn daemon() -> FakeDaemon {
     for collection in ["/services", "/tasks", "/nodes", "/networks", "/secrets"] {
         let members = objects.iter().filter(|(path, _)| path.starts_with(collection));
         let members: Vec<_> = members.map(|(_, object)| object.clone()).collect();
-        for (id, object) in members.iter().filter_map(|object| Some((object["ID"].as_str()?, object))) {
+        for (id, object) in members
+            .iter()
+            .filter_map(|object| Some((object["ID"].as_str()?, object)))
+        {
             daemon.add(&format!("GET {collection}/{id}"), 200, &object.to_string());
         }
-        daemon.add(&format!("GET {collection}"), 200, &Value::from(members).to_string());
+        daemon.add(
+            &format!("GET {collection}"),
+            200,
+            &Value::from(members).to_string(),
+        );
     }
     daemon
 }
@@ -32,7 +39,10 @@ fn cases() -> impl Iterator<Item = (Vec<&'static str>, Option<String>)> {
         let (line, output) = case.trim_end().split_once('\n').unwrap();
         let (command, template) = line.split_once(" --format ").unwrap();
         let arguments = command.split(' ').chain(["--format", template]).collect();
-        (arguments, (output != "error").then(|| serde_json::from_str(output).unwrap()))
+        (
+            arguments,
+            (output != "error").then(|| serde_json::from_str(output).unwrap()),
+        )
     })
 }
 
@@ -43,7 +53,9 @@ async fn format_flag_output_matches_recorded_docker_output() {
         let output = daemon.meshctl(&arguments).await;
         if Some(&output).filter(|output| !output.starts_with("template parsing error: ")) != expected.as_ref()
         {
-            differences.push(format!("{arguments:?}\n  meshctl: {output:?}\n  docker: {expected:?}"));
+            differences.push(format!(
+                "{arguments:?}\n  meshctl: {output:?}\n  docker: {expected:?}"
+            ));
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -56,6 +68,10 @@ async fn recorded_template_output_matches_installed_docker() {
         let ran = daemon.docker(&arguments).await;
         let failed = String::from_utf8_lossy(&ran.stderr).contains("template parsing error: ");
         assert_eq!(ran.status.success(), !failed, "{arguments:?}: {ran:?}");
-        assert_eq!((!failed).then(|| String::from_utf8(ran.stdout).unwrap()), expected, "{arguments:?}");
+        assert_eq!(
+            (!failed).then(|| String::from_utf8(ran.stdout).unwrap()),
+            expected,
+            "{arguments:?}"
+        );
     }
 }

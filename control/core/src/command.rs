@@ -16,6 +16,7 @@ mod node;
 mod quorum;
 mod raft_members;
 mod rebalance;
+pub(crate) mod refusal;
 mod restore;
 mod root_rotation;
 mod service;
@@ -25,16 +26,18 @@ mod tests;
 pub(crate) mod tunnel;
 mod user;
 mod validate;
-mod volume;
-mod volume_scope;
 
-pub use crate::orchestrate::revive::revive_tasks;
-pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
-pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, attached_node, sandbox_spec};
+pub use crate::command::refusal::{PortUsage, Refusal, RefusalKind};
+pub use crate::features::data::commands::{
+    end_move_step, move_volume, record_stamp_error, record_volume, use_volume,
+};
+pub use crate::features::data::scope::{share_volume, volume_warnings};
+pub use crate::leader::orchestrate::revive::revive_tasks;
+pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, attached_node};
 pub use canary::{promote_canary, record_canary_analysis};
 pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};
-pub use content_references::{REFERENCES_MAX, path_of as content_path};
+pub use content_references::REFERENCES_MAX;
 pub(crate) use description::{check_description, truncate_description};
 pub use network::{create_network, remove_network, set_attachable, subnet_warning};
 pub use node::{
@@ -53,6 +56,3 @@ pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,
     NETWORKS_MAX, PORTS_MAX, REPLICAS_MAX,
 };
-pub use volume::{end_move_step, move_volume, record_stamp_error, record_volume, use_volume};
-pub(crate) use volume_scope::new_volume;
-pub use volume_scope::{share_volume, volume_warnings};

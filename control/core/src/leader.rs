@@ -4,51 +4,73 @@
 //! store that is ahead of the changes it has seen. The `mesh-manager` crate (`leader.rs`) connects it to Raft and to
 //! the agents' sessions.
 //!
+//! # Stages
+//!
+//! | Module | Decision |
+//! |---|---|
+//! | `orchestrate` | Which tasks exist, and which are replaced, moved or stopped |
+//! | `allocate` | Which addresses, ports and endpoint IDs they have |
+//! | `scheduler` | Which node runs each task |
+//! | `dispatch` | Which assignments each node receives |
+//!
+//! The first three stages write to one `draft` of the store. The dispatcher reads only committed state. The other modules
+//! track the nodes, and [`roles`] keeps the Raft membership in line with their roles.
+//!
+//! # Proposals and time
+//!
 //! At most one batch of proposals is in flight. The caller proposes the transactions in [`Actions::propose`] in order
 //! and reports each outcome with [`Event::ProposalDone`]. A batch is built from one state of the store, and each write
 //! expects the object version that it was based on. If a user changes the object in the meantime, the whole transaction
 //! fails and the leader plans again.
 //!
-//! The time that the caller passes in must come from one [`SteadyClock`](crate::time::SteadyClock). After a step of the
+//! The time that the caller passes in must come from one [`SteadyClock`](mesh_model::time::SteadyClock). After a step of the
 //! wall clock, the caller replaces both the clock and the [`Leader`]. A clock step and an election between managers
 //! with different clocks are therefore the same case, which `leader/clock_skew.rs` handles.
 //!
-//! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch.rs`
-//! for the path from a failed health check to the load balancers.
+//! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and
+//! `leader/dispatch.rs` for the path from a failed health check to the load balancers.
 
 mod adoption;
+pub(crate) mod allocate;
 mod clock_skew;
 mod departure_tracker;
+pub(crate) mod dispatch;
+pub(crate) mod draft;
 mod encryption;
 mod event;
-mod forecast;
+pub(crate) mod forecast;
 mod in_flight;
 mod liveness;
+pub(crate) mod orchestrate;
 mod orphans;
 mod rate_limiter;
 mod reachability;
 mod registration;
 mod removed_networks;
 mod reports;
+pub mod roles;
+pub(crate) mod scheduler;
 #[cfg(test)]
 mod tests;
-mod volume_tracker;
-mod volumes;
 
-pub use crate::dispatch::Convergence;
+pub use crate::leader::dispatch::Convergence;
 pub use event::{Actions, Event, SessionEnd, Source};
 
-use crate::allocate::Allocator;
-use crate::assignment::AssignmentDigest;
-use crate::dispatch::Dispatcher;
-use crate::draft::{Batch, Draft};
-use crate::id::{Entropy, NodeId, SessionId};
-use crate::orchestrate::Orchestrator;
-use crate::refusal::Refusal;
-use crate::scheduler::Scheduler;
+use mesh_model::assignment::AssignmentDigest;
+use mesh_model::id::{Entropy, NodeId, SessionId};
+use mesh_model::text;
+use mesh_model::time::Timestamp;
+
+use crate::command::refusal::Refusal;
+use crate::features::data::anonymous::DataKeeper;
+use crate::features::data::moves::VolumePlanner;
+use crate::features::data::tracker::VolumeTracker;
+use crate::leader::allocate::Allocator;
+use crate::leader::dispatch::Dispatcher;
+use crate::leader::draft::{Batch, Draft};
+use crate::leader::orchestrate::Orchestrator;
+use crate::leader::scheduler::Scheduler;
 use crate::store::{Change, Delta, History, Object, Store};
-use crate::text;
-use crate::time::Timestamp;
 use adoption::Adoption;
 use clock_skew::SkewedTasks;
 use departure_tracker::DepartureTracker;
@@ -58,8 +80,6 @@ use orphans::Orphans;
 use registration::Registration;
 use removed_networks::RemovedNetworks;
 use reports::StatusReports;
-use volume_tracker::VolumeTracker;
-use volumes::VolumePlanner;
 
 /// The state machine that tracks nodes and orchestrates, allocates, schedules and dispatches tasks. One instance lives
 /// for one term of Raft leadership.
@@ -67,10 +87,10 @@ use volumes::VolumePlanner;
 /// # Examples
 ///
 /// ```no_run
-/// use mesh_core::id::Entropy;
+/// use mesh_model::id::Entropy;
 /// use mesh_core::leader::{Actions, Event, Leader};
 /// use mesh_core::store::{History, Store};
-/// use mesh_core::time::Timestamp;
+/// use mesh_model::time::Timestamp;
 ///
 /// fn take_over(store: &Store, now: Timestamp, entropy: &mut dyn Entropy) -> (Leader, Actions) {
 ///     let mut leader = Leader::new(store, History::new(store), now);
@@ -91,6 +111,7 @@ pub struct Leader {
     removed_networks: RemovedNetworks,
     reports: StatusReports,
     departures: DepartureTracker,
+    data_keeper: DataKeeper,
     volume_tracker: VolumeTracker,
     volumes: VolumePlanner,
     orchestrator: Orchestrator,
@@ -121,6 +142,7 @@ impl Leader {
             removed_networks: RemovedNetworks::new(store),
             reports: StatusReports::default(),
             departures: DepartureTracker::new(store, &dispatcher, now),
+            data_keeper: DataKeeper::new(store),
             volume_tracker: VolumeTracker::new(store),
             volumes: VolumePlanner::new(store),
             orchestrator: Orchestrator::new(store, now),
@@ -184,7 +206,9 @@ impl Leader {
     /// their heartbeats are waiting to be read.
     pub fn next_stall_check(&mut self, now: Timestamp) -> Timestamp {
         let check = now + self.liveness.heartbeat() / 2;
-        *self.requested_wake.insert(self.requested_wake.map_or(check, |at| at.min(check)))
+        *self
+            .requested_wake
+            .insert(self.requested_wake.map_or(check, |at| at.min(check)))
     }
 
     fn handle(&mut self, event: Event, now: Timestamp, actions: &mut Actions) {
@@ -200,17 +224,34 @@ impl Leader {
                 }
             }
             Event::TasksHeld { node, tasks } => self.adoption.report(&self.store, node, tasks),
-            Event::SessionOpened { node, session, description, addr, data_path_addr, source, held } => {
+            Event::SessionOpened {
+                node,
+                session,
+                description,
+                addr,
+                data_path_addr,
+                source,
+                held,
+            } => {
                 let registration = Registration::new(&self.store, *description, addr, data_path_addr, source);
                 self.open(node, session, registration, held, now, actions);
             }
             Event::SessionClosed { node, session } => self.close(node, session),
             Event::Heartbeat { node, session } => drop(self.record_heartbeat(node, session, now, actions)),
-            Event::Statuses { node, session, number, statuses } => {
+            Event::Statuses {
+                node,
+                session,
+                number,
+                statuses,
+            } => {
                 if !self.record_heartbeat(node, session, now, actions) {
                     return;
                 }
-                if self.reports.add(&self.store, node, session, number, statuses).is_ok() {
+                if self
+                    .reports
+                    .add(&self.store, node, session, number, statuses)
+                    .is_ok()
+                {
                     self.liveness.record_report(node);
                 } else {
                     self.close(node, session);
@@ -223,14 +264,23 @@ impl Leader {
                     actions.send.extend(full_set.map(|update| (session, update)));
                 }
             }
-            Event::Applied { node, session, version } => {
+            Event::Applied {
+                node,
+                session,
+                version,
+            } => {
                 if self.record_heartbeat(node, session, now, actions) {
                     self.liveness.record_report(node);
                     self.dispatcher.applied(node, version);
-                    self.departures.applied(&self.store, self.dispatcher.convergence(), node);
+                    self.departures
+                        .applied(&self.store, self.dispatcher.convergence(), node);
                 }
             }
-            Event::Unschedulable { node, session, mut reason } => {
+            Event::Unschedulable {
+                node,
+                session,
+                mut reason,
+            } => {
                 text::sanitize_text(&mut reason, text::MESSAGE_MAX);
                 if self.record_heartbeat(node, session, now, actions) {
                     self.liveness.set_unschedulable(node, reason);
@@ -268,7 +318,9 @@ impl Leader {
         if self.adoption.defers(&self.store, node) || self.dispatcher.is_open(node, session) {
             return;
         }
-        let first = self.dispatcher.open(&self.store, &self.history, node, session, held);
+        let first = self
+            .dispatcher
+            .open(&self.store, &self.history, node, session, held);
         actions.send.push((session, first));
     }
 
@@ -306,7 +358,11 @@ impl Leader {
             if let Some((node, session)) = self.liveness.observe(&self.store, change, now) {
                 self.close(node, session);
                 let gone = self.store.node(node).is_none();
-                let end = if gone { SessionEnd::Removed } else { SessionEnd::Left };
+                let end = if gone {
+                    SessionEnd::Removed
+                } else {
+                    SessionEnd::Left
+                };
                 actions.close.push((session, end));
             }
             if let Some(node) = self.adoption.observe(change)
@@ -318,8 +374,11 @@ impl Leader {
         }
         let store = self.store.clone();
         self.observe(&store, changes);
-        actions.send.extend(self.dispatcher.observe(&before, &self.store, changes));
-        self.departures.committed(&self.store, &self.dispatcher, changes, now);
+        actions
+            .send
+            .extend(self.dispatcher.observe(&before, &self.store, changes));
+        self.departures
+            .committed(&self.store, &self.dispatcher, changes, now);
     }
 
     /// Returns the timers that lead to new writes.
@@ -331,7 +390,11 @@ impl Leader {
             self.volume_tracker.wake_at(),
             self.volumes.wake_at(),
         ];
-        stages.into_iter().filter(|_| !self.adoption.is_active()).chain([self.reports.wake_at()]).flatten()
+        stages
+            .into_iter()
+            .filter(|_| !self.adoption.is_active())
+            .chain([self.reports.wake_at()])
+            .flatten()
     }
 
     fn has_work(&self, now: Timestamp) -> bool {
@@ -350,6 +413,7 @@ impl Leader {
     fn has_orchestration_work(&self) -> bool {
         self.removed_networks.has_work()
             || self.departures.has_work()
+            || self.data_keeper.has_work()
             || self.volume_tracker.has_work()
             || self.volumes.has_work()
             || self.orchestrator.has_work()
@@ -371,7 +435,11 @@ impl Leader {
         if draft.is_empty() {
             self.plan(&mut draft);
         }
-        let Batch { transactions, touched, oversized } = draft.finish();
+        let Batch {
+            transactions,
+            touched,
+            oversized,
+        } = draft.finish();
         self.in_flight.begin(base.index(), transactions.len(), touched);
         (actions.propose, actions.oversized) = (transactions, oversized);
     }
@@ -394,6 +462,8 @@ impl Leader {
 
     /// Runs the stages that create and place tasks and their volumes.
     fn plan_tasks(&mut self, draft: &mut Draft<'_>) {
+        self.data_keeper.plan(draft);
+        self.observe_draft(draft);
         self.volume_tracker.plan(draft, &mut self.scheduler);
         self.observe_draft(draft);
         self.volumes.plan(draft, &mut self.scheduler);
@@ -418,6 +488,7 @@ impl Leader {
     /// batch that the leader is about to propose to Raft.
     fn observe(&mut self, store: &Store, changes: &[Change]) {
         for change in changes {
+            self.data_keeper.observe(store, change);
             self.volume_tracker.observe(store, change);
             self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
@@ -434,8 +505,13 @@ impl Leader {
             Object::Node(node) => {
                 self.liveness.requeue(node.id);
                 if let Some(node) = self.store.node(node.id) {
-                    self.scheduler
-                        .observe(&self.store, &Change::Node(Delta { old: None, new: Some(node.clone()) }));
+                    self.scheduler.observe(
+                        &self.store,
+                        &Change::Node(Delta {
+                            old: None,
+                            new: Some(node.clone()),
+                        }),
+                    );
                 }
             }
             Object::Task(task) => {
@@ -443,12 +519,16 @@ impl Leader {
                     self.skewed.requeue(stored, now);
                 }
                 self.volume_tracker.requeue(&task.volumes);
+                self.data_keeper.requeue(&self.store, task.service);
                 self.orchestrator.requeue(task.service);
                 self.allocator.requeue(task.id);
                 self.scheduler.requeue(task.id, self.store.task(task.id));
                 self.scheduler.reserve(&self.store, task.id);
             }
-            Object::Service(service) => self.orchestrator.requeue(service.id),
+            Object::Service(service) => {
+                self.data_keeper.retry(service.id);
+                self.orchestrator.requeue(service.id);
+            }
             Object::Network(network) => {
                 self.removed_networks.requeue(network.id);
                 self.allocator.recheck_gateways = true;

@@ -7,49 +7,51 @@
 //! - The names of services, networks, secrets and configs are unique within each kind.
 //! - VNIs and endpoint IDs are never reused.
 //! - A task's states only advance.
+//!
+//! [`Store`] has only tables, indexes and transactions. A decision or a message for users is a function that takes the
+//! store, in the module that owns the subject.
 
 mod apply;
 mod audit;
 mod certificates;
 mod content_table;
-mod format;
+pub mod fair_log;
 mod history;
 mod index;
 mod integrity;
 mod kept_addresses;
-mod local_data;
 mod lookup;
 mod read;
 mod routes;
 mod snapshot;
 mod stacks;
-mod stale_nodes;
 #[cfg(test)]
 mod tests;
 mod transaction;
-mod volume_status;
+pub(crate) mod volume_index;
 mod volumes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-
-use crate::id::{
+use mesh_model::id::{
     ConfigKind, NetworkId, NodeId, RevisionKey, SecretKind, ServiceId, TaskId, VolumeKey, VolumeSetId,
 };
-use crate::object::{Backups, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
-use crate::port::{Port, Protocol};
-use crate::spec::TaskSpec;
+use mesh_model::object::{Backups, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
+use mesh_model::port::{Port, Protocol};
+use mesh_model::spec::TaskSpec;
+
+use crate::store::volume_index::VolumeIndex;
 
 pub use audit::{AUDIT_RECORDS_MAX, AuditRecord};
 pub use content_table::{ContentKind, ContentTable};
-pub use format::{DecodeError, SNAPSHOT_MAX, TRANSACTION_MAX, decode};
 pub use history::{HISTORY_CHANGES, History};
-pub use lookup::{LookupError, ObjectKind, pick_one};
-pub use transaction::{Change, Conflict, Delta, Expect, Key, Object, Transaction, UniqueValue, Write};
-pub use volume_status::{StampOrder, VolumeObstacle};
-pub(crate) use volumes::{VolumeGroup, may_stay};
+pub use lookup::{LookupError, pick_one};
+pub use snapshot::SNAPSHOT_MAX;
+pub use transaction::{
+    Change, Conflict, Delta, Expect, Key, Object, TRANSACTION_MAX, Transaction, UniqueValue, Write,
+};
 
 /// The state of the cluster as of one Raft log entry.
 ///
@@ -61,10 +63,10 @@ pub(crate) use volumes::{VolumeGroup, may_stay};
 ///
 /// ```
 /// use mesh_core::command;
-/// use mesh_core::id::Entropy;
-/// use mesh_core::spec::ServiceSpec;
+/// use mesh_model::id::Entropy;
+/// use mesh_model::spec::ServiceSpec;
 /// use mesh_core::store::Store;
-/// use mesh_core::time::Timestamp;
+/// use mesh_model::time::Timestamp;
 ///
 /// fn create(
 ///     store: &mut Store,
@@ -116,16 +118,7 @@ pub struct Store {
     ingress_ports: OrdMap<(Port, Protocol), ServiceId>,
     host_ports: OrdSet<(Port, Protocol, ServiceId)>,
     ingress: Option<NetworkId>,
-    volume_names: OrdSet<(String, VolumeSetId)>,
-    volume_nodes: OrdSet<(NodeId, VolumeSetId)>,
-    /// The services whose tasks all mount a volume, by the volume's name.
-    volume_services: OrdSet<(String, ServiceId)>,
-    /// The tasks that mount a volume and have not ended, by the volume's name.
-    volume_tasks: OrdSet<(String, TaskId)>,
-    /// The nodes that report a copy of a volume, by the volume's name.
-    volume_copies: OrdSet<(String, NodeId)>,
-    /// The nodes whose volume reports come from a cluster backup.
-    outdated_reports: OrdSet<NodeId>,
+    volume_index: VolumeIndex,
     /// The stale nodes that can delay the replacement of tasks.
     stale_nodes: OrdSet<NodeId>,
 }

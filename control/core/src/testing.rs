@@ -17,7 +17,7 @@ pub use helpers::scale_service;
 pub use scheduler_harness::SchedulerHarness;
 pub use spec::{init_request, join_request, network_spec, service_spec, volume};
 
-use crate::id::Entropy;
+use mesh_model::id::Entropy;
 
 /// A deterministic random number generator (`SplitMix64`). The field is its seed and state.
 #[derive(Debug, Clone)]
@@ -27,9 +27,15 @@ pub struct Seeded(pub u64);
 /// are not persisted to files.
 #[cfg(test)]
 pub(crate) fn cases(default_cases: u32) -> proptest::test_runner::Config {
-    let from_env = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
+    let from_env = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok());
     let cases = from_env.unwrap_or(default_cases);
-    proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
+    proptest::test_runner::Config {
+        cases,
+        failure_persistence: None,
+        ..Default::default()
+    }
 }
 
 #[cfg(test)]

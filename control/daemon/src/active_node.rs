@@ -1,6 +1,6 @@
 //! Starts and stops, in dependency order, the components that run while the node is in a cluster.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use mesh_agent::agent;
@@ -15,26 +15,26 @@ use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
-use mesh_api_server::engine::{Attachments, Engine};
+use mesh_api_server::engine::Engine;
 use mesh_api_server::remote_api::RemoteApi;
-use mesh_api_server::standalone::StandaloneContainers;
-use mesh_core::spec::Role;
 use mesh_dataplane::{Dataplane, FlowCapacity, VerifiedPrograms};
 use mesh_identity::ReloadableTls;
 use mesh_identity::files::IdentityDir;
+use mesh_model::spec::Role;
 use mesh_process::essential;
 use mesh_rpc::known_managers::KnownManagers;
 use mesh_runtime::Runtime;
+use mesh_standalone::{Attachments, StandaloneContainers};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::address_follower::AddressFollower;
-use crate::backups::{LocalBackups, ScheduleState};
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;
-use crate::image_keeper::{ImageKeeper, Shortfall};
+use crate::job_host::{JobHost, NodeImages};
 use crate::join_client::Joined;
 use crate::keys::Keys;
 use crate::manager_lifecycle::{ManagerLifecycle, ManagerStart, NodeContext};
@@ -42,6 +42,7 @@ use crate::membership_file::MembershipFile;
 use crate::rediscovery::RediscoveryListener;
 use crate::runtime_choice::{NodeRuntime, report_support};
 use crate::state::{Membership, StateDir};
+use crate::state_backups::{LocalBackups, ScheduleState};
 use crate::{manager_fallbacks, node_facts};
 
 /// Maximum time that a leaving node waits for other references to its dataplane to be dropped.
@@ -70,8 +71,7 @@ pub struct ActiveNode {
     /// The RPC channel to the current manager, or `None` between sessions.
     pub(crate) manager_channel: watch::Receiver<Option<tonic::transport::Channel>>,
     pub(crate) backup_state: watch::Receiver<ScheduleState>,
-    /// The images of which this manager cannot keep a spare copy.
-    pub(crate) image_shortfalls: watch::Receiver<Vec<Shortfall>>,
+    pub(crate) job_host: JobHost,
     /// Whether the node was already in the cluster when these components started.
     pub(crate) has_restarted: bool,
     running: Mutex<Option<Running>>,
@@ -128,10 +128,12 @@ impl ActiveNode {
         let addresses = AddressFollower::start(membership_file.clone(), config.describer.clone()).await;
         let membership = membership_file.now();
         let managers = KnownManagers::new(membership.managers.clone());
+        let job_host = JobHost::default();
         // Start the manager component and the agent's session first, so that the node sends heartbeats. The remaining
         // steps can be slow, and the leader marks a node as down if it stays silent for too long.
         let context = NodeContext {
             acme_dns_hook: config.acme_dns_hook.clone(),
+            job_host: job_host.subscribe(),
             run_dir: config.run_dir.clone(),
             state: state.clone(),
             membership_file: membership_file.clone(),
@@ -141,12 +143,12 @@ impl ActiveNode {
             api: api.clone(),
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
-        let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
         let has_restarted = matches!(manager, ManagerStart::Reopen);
-        let (lifecycle, backup_state) = start_manager(context, manager, backups).await?;
-        let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
+        let (lifecycle, backup_state) = start_manager(config, context, manager).await?;
+        let (agent, inbox) = channel();
+        let (to_manager, manager_channel) = watch::channel(None);
         let (to_images, image_channel) = watch::channel(None);
-        let (keeper, image_shortfalls) = ImageKeeper::new(config, state, &membership, image_channel);
+        let images = NodeImages::new(config, state, &membership, image_channel);
         let settings = SessionSettings {
             node: membership.node,
             describer: config.describer.clone(),
@@ -163,7 +165,10 @@ impl ActiveNode {
         report_support(config, membership.runtime, agent_cancel.clone()).await;
         report_volumes(config, &membership, &agent, &agent_cancel);
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
-        essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
+        essential::spawn(
+            "role writer",
+            membership_file.clone().follow(agent.role_spec.clone()),
+        );
         track_managers(&membership_file, &tls, &managers, &session_state, &agent_cancel);
         confirm_gateway(config, &agent, &session_state);
         let renewing = CertificateRenewer {
@@ -177,20 +182,34 @@ impl ActiveNode {
             reported_pem: None,
         };
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
-        let (running, cancel) = (Running { session, end_session, stop_agent }, agent_cancel.clone());
-        match start_agent(config, state, &key_ring, addresses, &keeper, inbox, programs, cancel).await {
+        let (running, cancel) = (
+            Running {
+                session,
+                end_session,
+                stop_agent,
+            },
+            agent_cancel.clone(),
+        );
+        match start_agent(
+            config, state, &key_ring, addresses, &images, inbox, programs, cancel,
+        )
+        .await
+        {
             Ok((dataplane, traffic, network, runtime)) => {
-                let keeper = agent_cancel.clone().run_until_cancelled_owned(keeper.run(lifecycle.phase()));
-                essential::spawn("image keeper", keeper);
-                let writer = keys.clone().persist_overlay_keys(key_ring.watch());
-                essential::spawn("key ring writer", agent_cancel.clone().run_until_cancelled_owned(writer));
+                job_host.open(config, &membership, images);
+                persist_key_ring(&keys, &key_ring, &agent_cancel);
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
                     StandaloneContainers::open(Arc::clone(&runtime), events, manager, agent_cancel.clone())
                 });
                 let attachments = (membership.runtime == NodeRuntime::Docker).then(|| {
-                    let engine = Engine::at(config.docker_socket.clone());
-                    Attachments::open(Arc::clone(&runtime), engine, manager_channel.clone(), agent_cancel)
+                    let engine = Arc::new(Engine::at(config.docker_socket.clone()));
+                    Attachments::open(
+                        Arc::clone(&runtime),
+                        engine,
+                        manager_channel.clone(),
+                        agent_cancel,
+                    )
                 });
                 Ok(Self {
                     membership_file,
@@ -209,7 +228,7 @@ impl ActiveNode {
                     session: session_state,
                     manager_channel,
                     backup_state,
-                    image_shortfalls,
+                    job_host,
                     has_restarted,
                     running: Mutex::new(Some(running)),
                 })
@@ -308,8 +327,9 @@ impl ActiveNode {
     /// Stops the daemon's components and closes the session for `reason`. Tasks, the dataplane and the DNS server keep
     /// running.
     pub async fn end(&self, reason: CloseReason) {
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let running = self.running.lock().take();
         let Some(running) = running else { return };
+        self.job_host.close();
         // Close the agent's session before stopping the manager component. The session may be connected to this node's
         // own manager, which must still receive the closing message.
         running.end(reason).await;
@@ -373,15 +393,22 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
 
 /// Starts the manager component and its scheduled backups. The receiver has the state of those backups.
 async fn start_manager(
+    config: &Config,
     context: NodeContext,
     manager: ManagerStart,
-    backups: LocalBackups,
 ) -> Result<(ManagerLifecycle, watch::Receiver<ScheduleState>), DaemonError> {
+    let backups = LocalBackups {
+        policy: config.backups.clone(),
+        node: context.membership_file.now().node,
+    };
     // Read the unlock key before starting the manager, which replaces the key if this node has missed a rotation.
     let backup_key = context.keys.unlock_key();
     let lifecycle = ManagerLifecycle::open(context, manager).await?;
     let (report_state, backup_state) = watch::channel(ScheduleState::default());
-    essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_state));
+    essential::spawn(
+        "scheduled backups",
+        backups.run(lifecycle.phase(), backup_key, report_state),
+    );
     Ok((lifecycle, backup_state))
 }
 
@@ -423,12 +450,30 @@ fn track_managers(
     session: &watch::Receiver<SessionState>,
     stop: &CancellationToken,
 ) {
-    essential::spawn("manager list writer", file.clone().persist_managers(managers.watch()));
+    essential::spawn(
+        "manager list writer",
+        file.clone().persist_managers(managers.watch()),
+    );
     let fallbacks = manager_fallbacks::run(file.clone(), managers.clone(), session.clone());
-    essential::spawn("manager fallbacks", stop.clone().run_until_cancelled_owned(fallbacks));
-    let listening =
-        RediscoveryListener { membership_file: file.clone(), tls: tls.clone(), managers: managers.clone() };
-    essential::spawn("manager rediscovery", listening.run(session.clone(), stop.clone()));
+    essential::spawn(
+        "manager fallbacks",
+        stop.clone().run_until_cancelled_owned(fallbacks),
+    );
+    let listening = RediscoveryListener {
+        membership_file: file.clone(),
+        tls: tls.clone(),
+        managers: managers.clone(),
+    };
+    essential::spawn(
+        "manager rediscovery",
+        listening.run(session.clone(), stop.clone()),
+    );
+}
+
+/// Persists the keys of the overlay's encryption whenever they change, until `stop` is cancelled.
+fn persist_key_ring(keys: &Keys, key_ring: &KeyRingFile, stop: &CancellationToken) {
+    let writer = keys.clone().persist_overlay_keys(key_ring.watch());
+    essential::spawn("key ring writer", stop.clone().run_until_cancelled_owned(writer));
 }
 
 /// Confirms to the gateway that its table is current, whenever the node has a session.
@@ -439,7 +484,10 @@ fn confirm_gateway(config: &Config, agent: &AgentHandle, session: &watch::Receiv
 
 /// Reports the node's volumes to the leader until `stop` is cancelled.
 fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle, stop: &CancellationToken) {
-    let (describer, volumes) = (config.describer.clone(), membership.runtime.config(config).volumes());
+    let (describer, volumes) = (
+        config.describer.clone(),
+        membership.runtime.config(config).volumes(),
+    );
     essential::spawn(
         "volume reporter",
         volume_reporter::run(describer, volumes, agent.clone(), stop.clone()),
@@ -447,13 +495,16 @@ fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle,
 }
 
 /// Opens the dataplane and the runtime, then starts the agent, which adopts any existing tasks.
-#[expect(clippy::too_many_arguments, reason = "the agent connects all of these components")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "the agent connects all of these components"
+)]
 async fn start_agent(
     config: &Config,
     state: &StateDir,
     key_ring: &KeyRingFile,
     addresses: AddressFollower,
-    keeper: &ImageKeeper,
+    node_images: &NodeImages,
     inbox: Inbox,
     programs: Option<VerifiedPrograms>,
     stop: CancellationToken,
@@ -485,36 +536,88 @@ async fn start_agent(
     let facts = node_facts::gather(config, membership).await;
     essential::spawn(
         "host configuration watch",
-        node_facts::follow(facts.clone(), config.clone(), addresses, inbox.events(), stop.clone()),
+        node_facts::follow(
+            facts.clone(),
+            config.clone(),
+            addresses,
+            inbox.events(),
+            stop.clone(),
+        ),
     );
-    essential::spawn("XDP label", config.describer.clone().follow_xdp(dataplane.xdp_status().await));
+    essential::spawn(
+        "XDP label",
+        config.describer.clone().follow_xdp(dataplane.xdp_status().await),
+    );
     essential::spawn(
         "reachability reports",
         mesh_agent::network::reachability::follow(dataplane.probe_results(), inbox.events()),
     );
     let file = SavedStateFile::new(state.view());
-    let (images, fetched) = (Arc::clone(&keeper.images), keeper.fetched.clone());
-    let (volumes, events) = (membership.runtime.config(config).volumes(), inbox.events());
-    let monitor =
-        PressureMonitor { runtime: Arc::clone(&runtime), images: Arc::clone(&images), volumes, events };
-    essential::spawn("pressure monitor", stop.clone().run_until_cancelled_owned(monitor.run()));
-    let (node, policy, manager) = (membership.node, config.image_gc, keeper.manager.clone());
-    let collector = ImageCollector { node, policy, images, fetched, runtime: Arc::clone(&runtime), manager };
-    essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));
+    let images = Arc::clone(&node_images.store);
+    let fetched = node_images.fetched.clone();
+    let volumes = membership.runtime.config(config).volumes();
+    let events = inbox.events();
+    let monitor = PressureMonitor {
+        runtime: Arc::clone(&runtime),
+        images: Arc::clone(&images),
+        volumes,
+        events,
+    };
+    essential::spawn(
+        "pressure monitor",
+        stop.clone().run_until_cancelled_owned(monitor.run()),
+    );
+    let starvation = inbox.starvation().monitor(Arc::clone(&runtime));
+    essential::spawn(
+        "starvation monitor",
+        stop.clone().run_until_cancelled_owned(starvation),
+    );
+    let collector = ImageCollector {
+        node: membership.node,
+        policy: config.image_gc,
+        images,
+        fetched,
+        runtime: Arc::clone(&runtime),
+        manager: node_images.manager.clone(),
+    };
+    essential::spawn(
+        "image garbage collector",
+        stop.clone().run_until_cancelled_owned(collector.run()),
+    );
     if let Some(recorder) = traffic.clone() {
-        essential::spawn("traffic recorder", stop.clone().run_until_cancelled_owned(recorder.run()));
+        essential::spawn(
+            "traffic recorder",
+            stop.clone().run_until_cancelled_owned(recorder.run()),
+        );
     } else {
-        essential::spawn("proxy limits", stop.clone().run_until_cancelled_owned(proxies().record_limits()));
+        essential::spawn(
+            "proxy limits",
+            stop.clone().run_until_cancelled_owned(proxies().record_limits()),
+        );
     }
-    let images = Some(Arc::clone(&keeper.fetcher));
-    agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;
+    let images = Some(Arc::clone(&node_images.fetcher));
+    agent::start(
+        facts,
+        Arc::clone(&runtime),
+        images,
+        network.clone(),
+        file,
+        inbox,
+        stop,
+    )
+    .await?;
     Ok((dataplane, traffic, network, runtime))
 }
-type SpawnedSession = (watch::Receiver<SessionState>, JoinHandle<()>, watch::Sender<Option<CloseReason>>);
+type SpawnedSession = (
+    watch::Receiver<SessionState>,
+    JoinHandle<()>,
+    watch::Sender<Option<CloseReason>>,
+);
 
 fn spawn_session(settings: SessionSettings, managers: KnownManagers, saved: SavedState) -> SpawnedSession {
-    let (state, state_rx) =
-        watch::channel(SessionState::Lost { error: "not connected to a manager yet".to_owned() });
+    let (state, state_rx) = watch::channel(SessionState::Lost {
+        error: "not connected to a manager yet".to_owned(),
+    });
     let (end, end_rx) = watch::channel(None);
     let keep = async move { session::keep(settings, &saved, managers, state, end_rx).await };
     let session = mesh_rpc::priority::control().spawn(essential::guarded("manager session", Box::pin(keep)));

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use mesh_agent::host::node_description::Describer;
 use mesh_agent::session::NodeAddresses;
-use mesh_core::spec::Role;
+use mesh_model::spec::Role;
 use tokio::sync::watch;
 
 use crate::addresses::{connection_source, local_addresses};
@@ -26,8 +26,15 @@ impl AddressFollower {
     /// Creates the follower and checks the host's addresses once.
     pub async fn start(membership_file: MembershipFile, describer: Describer) -> Self {
         let saved = membership_file.now();
-        let reported = NodeAddresses { advertise: saved.advertise_addr, data_path: saved.data_path_addr };
-        let follower = Self { membership_file, describer, reported: watch::Sender::new(reported) };
+        let reported = NodeAddresses {
+            advertise: saved.advertise_addr,
+            data_path: saved.data_path_addr,
+        };
+        let follower = Self {
+            membership_file,
+            describer,
+            reported: watch::Sender::new(reported),
+        };
         follower.poll().await;
         follower
     }
@@ -57,7 +64,11 @@ impl AddressFollower {
         // A manager stays on its network, because the workers may not reach it on another one.
         let is_lost =
             membership.role == Role::Worker && saved.clone().follow(&machine).needs_detection(&machine);
-        let source = if is_lost { connection_source(&membership.managers).await } else { None };
+        let source = if is_lost {
+            connection_source(&membership.managers).await
+        } else {
+            None
+        };
         // Skip the write lock in the common case, because another writer can hold it while the disk hangs.
         let saving = if saved.clone().follow_route(source, &machine) == saved {
             Ok(())
@@ -68,11 +79,21 @@ impl AddressFollower {
         };
         // If the new address could not be saved, report that the node has lost its old address.
         let now = self.membership_file.now().addresses();
-        self.describer.update(|engine| engine.candidates = now.tunnel_candidates(&machine));
-        let data_path =
-            if now.has_data_path(&machine) { now.data_path } else { Ipv4Addr::UNSPECIFIED.into() };
-        let reported = NodeAddresses { advertise: now.advertise, data_path };
-        if self.reported.send_if_modified(|known| std::mem::replace(known, reported) != reported) {
+        self.describer
+            .update(|engine| engine.candidates = now.tunnel_candidates(&machine));
+        let data_path = if now.has_data_path(&machine) {
+            now.data_path
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
+        let reported = NodeAddresses {
+            advertise: now.advertise,
+            data_path,
+        };
+        if self
+            .reported
+            .send_if_modified(|known| std::mem::replace(known, reported) != reported)
+        {
             if data_path.is_unspecified() {
                 tracing::error!(address = %now.data_path, "no working interface has the node's data path address");
             } else {

@@ -37,12 +37,20 @@ impl<'a> RequestedAddresses<'a> {
     /// Takes the listen, advertise and data path addresses, in that order. An empty string counts as not specified.
     pub fn new(texts: [&'a Option<String>; 3]) -> Self {
         let [listen, advertise, data_path] = texts.map(|text| text.as_deref().filter(|it| !it.is_empty()));
-        Self { listen, advertise, data_path }
+        Self {
+            listen,
+            advertise,
+            data_path,
+        }
     }
 
     /// Returns the addresses that the daemon's flags specify.
     pub fn flags(config: &'a Config) -> Self {
-        Self::new([&config.listen_addr, &config.advertise_addr, &config.data_path_addr])
+        Self::new([
+            &config.listen_addr,
+            &config.advertise_addr,
+            &config.data_path_addr,
+        ])
     }
 }
 
@@ -100,19 +108,35 @@ impl Origin {
     /// `current`. Only addresses of the same family count. An interface commonly has several IPv6 addresses, of which
     /// the first is used.
     fn follow(&mut self, current: IpAddr, default: Option<IpAddr>, machine: &[LocalAddress]) -> IpAddr {
-        let family: Vec<_> =
-            machine.iter().filter(|it| it.address.is_ipv4() == current.is_ipv4()).cloned().collect();
-        let parse = |text: &String| parse_reachable("", text, &family).ok().map(|(address, _)| address);
+        let family: Vec<_> = machine
+            .iter()
+            .filter(|it| it.address.is_ipv4() == current.is_ipv4())
+            .cloned()
+            .collect();
+        let parse = |text: &String| {
+            parse_reachable("", text, &family)
+                .ok()
+                .map(|(address, _)| address)
+        };
         let preferred = self.requested.as_ref().map_or(default, parse);
         let unique = |is_successor: &dyn Fn(&LocalAddress) -> bool| {
-            let mut found = family.iter().filter(|local| local.rank != Rank::Excluded && is_successor(local));
-            found.next().filter(|_| current.is_ipv6() || found.next().is_none())
+            let mut found = family
+                .iter()
+                .filter(|local| local.rank != Rank::Excluded && is_successor(local));
+            found
+                .next()
+                .filter(|_| current.is_ipv6() || found.next().is_none())
         };
         let successor = self.interface.as_ref().and_then(|interface| {
             unique(&|it| it.interface == *interface).or_else(|| unique(&|it| it.subnet.contains(&current)))
         });
-        let known = preferred.into_iter().chain([current]).find_map(|address| assigned(address, machine));
-        let Some(found) = known.or(successor) else { return current };
+        let known = preferred
+            .into_iter()
+            .chain([current])
+            .find_map(|address| assigned(address, machine));
+        let Some(found) = known.or(successor) else {
+            return current;
+        };
         self.interface = Some(found.interface.clone());
         found.address
     }
@@ -129,8 +153,20 @@ impl Addresses {
     ) -> Result<Self, DaemonError> {
         let flags = RequestedAddresses::flags(config);
         let is_specified = request.advertise.or(flags.advertise).is_some();
-        let route_source = if is_specified { None } else { route_source(remotes).await };
-        Self::resolve(request, flags, Host { addresses: machine, uplinks: &config.uplinks, route_source })
+        let route_source = if is_specified {
+            None
+        } else {
+            route_source(remotes).await
+        };
+        Self::resolve(
+            request,
+            flags,
+            Host {
+                addresses: machine,
+                uplinks: &config.uplinks,
+                route_source,
+            },
+        )
     }
 
     /// Selects the addresses of a node that creates or joins a cluster. `request` takes precedence over `flags`.
@@ -178,15 +214,21 @@ impl Addresses {
         flags: RequestedAddresses<'_>,
         machine: &[LocalAddress],
     ) -> Result<(), DaemonError> {
-        let Origins { listen, advertise, data_path } = &mut self.origins;
+        let Origins {
+            listen,
+            advertise,
+            data_path,
+        } = &mut self.origins;
         if advertise.update(request.advertise, flags.advertise)
             && let Some(text) = &advertise.requested
         {
             self.advertise = parse_reachable("AdvertiseAddr", text, machine)?.0;
         }
         if listen.update(request.listen, flags.listen) {
-            self.listen =
-                listen.requested.as_ref().map_or(Ok(DEFAULT_LISTEN), |it| parse_listen(it, machine))?;
+            self.listen = listen
+                .requested
+                .as_ref()
+                .map_or(Ok(DEFAULT_LISTEN), |it| parse_listen(it, machine))?;
             if advertise.requested.is_none() && !self.listen.ip().is_unspecified() {
                 self.advertise = parse_reachable("ListenAddr", &self.listen.to_string(), machine)?.0;
             }
@@ -203,17 +245,26 @@ impl Addresses {
     /// its interface or its subnet now has exactly one address, that address replaces it. Otherwise the old one is kept.
     #[must_use]
     pub fn follow(mut self, machine: &[LocalAddress]) -> Self {
-        let Origins { listen, advertise, data_path } = &mut self.origins;
+        let Origins {
+            listen,
+            advertise,
+            data_path,
+        } = &mut self.origins;
         self.listen.set_ip(listen.follow(self.listen.ip(), None, machine));
         self.advertise = advertise.follow(self.advertise, Some(self.listen.ip()), machine);
-        let with_port = advertise.requested.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
+        let with_port = advertise
+            .requested
+            .as_ref()
+            .and_then(|text| text.parse::<SocketAddr>().ok());
         self.advertise_port = with_port.unwrap_or(self.listen).port();
         // Default to the advertise address only if it can be a tunnel endpoint, which rules out NAT and loopback
         // addresses.
         let mut default =
             Some(self.advertise).filter(|it| !it.is_loopback() && assigned(*it, machine).is_some());
         if data_path.interface.is_none() || self.data_path.is_loopback() {
-            let usable = machine.iter().filter(|it| it.address.is_ipv4() || self.advertise.is_ipv6());
+            let usable = machine
+                .iter()
+                .filter(|it| it.address.is_ipv4() || self.advertise.is_ipv6());
             default = default.or(candidates(usable).first().map(|local| local.address));
         }
         self.data_path = data_path.follow(self.data_path, default, machine);
@@ -245,7 +296,11 @@ impl Addresses {
     /// Returns the addresses at which other nodes should try to reach this node's tunnel. A data path address that the
     /// user has specified is the only candidate.
     pub fn tunnel_candidates(&self, machine: &[LocalAddress]) -> Vec<IpAddr> {
-        if self.origins.data_path.requested.is_some() { vec![self.data_path] } else { reachable(machine) }
+        if self.origins.data_path.requested.is_some() {
+            vec![self.data_path]
+        } else {
+            reachable(machine)
+        }
     }
 
     /// Returns whether the host can receive overlay traffic at the data path address.
@@ -269,7 +324,11 @@ fn parse_listen(text: &str, machine: &[LocalAddress]) -> Result<SocketAddr, Daem
     let addr = listen_addr(text).map_err(|_| refused("expected ADDR, ADDR:PORT or :PORT"))?;
     let ip = addr.ip();
     let is_foreign = !ip.is_unspecified() && !ip.is_loopback() && assigned(ip, machine).is_none();
-    if is_foreign { Err(refused(NOT_ASSIGNED)) } else { Ok(addr) }
+    if is_foreign {
+        Err(refused(NOT_ASSIGNED))
+    } else {
+        Ok(addr)
+    }
 }
 
 fn parse_data_path(text: &str, machine: &[LocalAddress]) -> Result<IpAddr, DaemonError> {
@@ -283,7 +342,11 @@ fn parse_data_path(text: &str, machine: &[LocalAddress]) -> Result<IpAddr, Daemo
 }
 
 fn invalid(field: &'static str, value: &str, reason: &str) -> DaemonError {
-    DaemonError::InvalidField { field, value: value.to_owned(), reason: reason.to_owned() }
+    DaemonError::InvalidField {
+        field,
+        value: value.to_owned(),
+        reason: reason.to_owned(),
+    }
 }
 
 /// Parses `ADDR`, `ADDR:PORT` or an interface name. Rejects port 0 and addresses that other nodes cannot connect to.
@@ -331,9 +394,11 @@ fn interface_address(
     let mut addresses = usable.map(|local| local.address);
     match (addresses.next(), addresses.next()) {
         (Some(address), None) => Ok(address),
-        (Some(_), Some(_)) => {
-            Err(invalid(field, name, "the interface has multiple addresses; specify one of them"))
-        }
+        (Some(_), Some(_)) => Err(invalid(
+            field,
+            name,
+            "the interface has multiple addresses; specify one of them",
+        )),
         (None, _) => Err(invalid(
             field,
             name,
@@ -345,19 +410,40 @@ fn interface_address(
 /// Normalizes a manager address (`ADDR[:PORT]` or `NAME[:PORT]`) to `HOST:PORT`. The port defaults to 2377. Fails if
 /// the host is malformed or the port is invalid or 0.
 pub fn remote(text: &str) -> Result<String, DaemonError> {
-    let refused = || invalid("RemoteAddrs", text, "expected a manager address in the form HOST[:PORT]");
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let refused = || {
+        invalid(
+            "RemoteAddrs",
+            text,
+            "expected a manager address in the form HOST[:PORT]",
+        )
+    };
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(text);
     if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(SocketAddr::new(address, MANAGEMENT_PORT).to_string());
     }
     if let Ok(addr) = text.parse::<SocketAddr>() {
-        return if addr.port() == 0 { Err(refused()) } else { Ok(addr.to_string()) };
+        return if addr.port() == 0 {
+            Err(refused())
+        } else {
+            Ok(addr.to_string())
+        };
     }
     let (host, port) = text
         .split_once(':')
-        .map_or((text, MANAGEMENT_PORT), |(host, port)| (host, port.parse().unwrap_or(0)));
+        .map_or((text, MANAGEMENT_PORT), |(host, port)| {
+            (host, port.parse().unwrap_or(0))
+        });
     let named = !host.is_empty()
-        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'))
+        && host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'))
         && host.bytes().any(|byte| byte.is_ascii_alphabetic());
-    if named && port != 0 { Ok(format!("{host}:{port}")) } else { Err(refused()) }
+    if named && port != 0 {
+        Ok(format!("{host}:{port}"))
+    } else {
+        Err(refused())
+    }
 }

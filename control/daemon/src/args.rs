@@ -5,13 +5,19 @@ use std::sync::LazyLock;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
-use mesh_core::version::VersionRange;
+use mesh_model::version::VersionRange;
 
 /// The output of `--version`. `make build` sets `MESH_COMMIT`. Development builds leave it unset, so that a new commit
 /// does not trigger a rebuild.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let commit = option_env!("MESH_COMMIT").filter(|commit| !commit.is_empty()).unwrap_or("unknown");
-    format!("{} (commit {commit})\nSupports cluster {}", env!("CARGO_PKG_VERSION"), VersionRange::SUPPORTED)
+    let commit = option_env!("MESH_COMMIT")
+        .filter(|commit| !commit.is_empty())
+        .unwrap_or("unknown");
+    format!(
+        "{} (commit {commit})\nSupports cluster {}",
+        env!("CARGO_PKG_VERSION"),
+        VersionRange::SUPPORTED
+    )
 });
 
 const RESET_EXAMPLES: &str =
@@ -41,7 +47,13 @@ pub enum Command {
     /// Configure this node's dataplane directly, without a cluster.
     Dataplane {
         /// Directory for sockets, network namespaces and BPF pins.
-        #[arg(long, value_name = "DIR", global = true, default_value = "/run/mesh", env = "MESHD_RUN_DIR")]
+        #[arg(
+            long,
+            value_name = "DIR",
+            global = true,
+            default_value = "/run/mesh",
+            env = "MESHD_RUN_DIR"
+        )]
         run_dir: PathBuf,
         /// Dataplane command to run.
         #[command(subcommand)]
@@ -163,7 +175,12 @@ pub struct Settings {
     ///
     /// The server certificate always includes the node's host name, its advertise address, the address in `--tls-addr`
     /// and `localhost`.
-    #[arg(long = "tls-name", value_name = "NAME", env = "MESHD_TLS_NAME", value_delimiter = ',')]
+    #[arg(
+        long = "tls-name",
+        value_name = "NAME",
+        env = "MESHD_TLS_NAME",
+        value_delimiter = ','
+    )]
     pub tls_names: Vec<String>,
     /// TCP address on which a manager accepts connections from other nodes [default: 0.0.0.0:2377].
     ///
@@ -206,7 +223,12 @@ pub struct Settings {
     /// The interface that has the data path address is always used as well. By default, the daemon uses every interface
     /// that is up and has an IPv4 address, except veths and members of bridges or bonds. This includes VPN interfaces
     /// such as WireGuard and TUN devices. GRE, IPIP, XFRM and InfiniBand interfaces are not supported.
-    #[arg(long = "uplink", value_name = "IFACE", env = "MESHD_UPLINK", value_delimiter = ',')]
+    #[arg(
+        long = "uplink",
+        value_name = "IFACE",
+        env = "MESHD_UPLINK",
+        value_delimiter = ','
+    )]
     pub uplinks: Vec<String>,
     /// Generic resource that this node offers to tasks; can be repeated [default: none].
     ///

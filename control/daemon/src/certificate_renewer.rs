@@ -10,9 +10,6 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mesh_core::assignment::NodeRoleSpec;
-use mesh_core::id::NodeId;
-use mesh_core::spec::Role;
 use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{
@@ -20,6 +17,9 @@ use mesh_identity::{
     RootDigest, TrustBundle, UnixSeconds, certificate_to_pem, check_clock_skew,
 };
 use mesh_manager::rpc_services::certificates;
+use mesh_model::assignment::NodeRoleSpec;
+use mesh_model::id::NodeId;
+use mesh_model::spec::Role;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::client;
 use mesh_rpc::known_managers::KnownManagers;
@@ -205,7 +205,12 @@ impl CertificateRenewer {
         let own = self.keys.identity();
         let is_manager = !matches!(*self.phase.borrow_and_update(), ManagerPhase::None);
         let issuer = self.tls.trusted().issuer_of(own.certificate())?;
-        let known = RenewalInputs { own: &own, issuer, role_spec: role_spec.as_ref(), is_manager };
+        let known = RenewalInputs {
+            own: &own,
+            issuer,
+            role_spec: role_spec.as_ref(),
+            is_manager,
+        };
         match known.due(UnixSeconds::from((self.clock)()))? {
             Due::Now(reason) => {
                 self.renew(reason).await?;
@@ -237,12 +242,16 @@ impl CertificateRenewer {
 
     async fn renew(&self, reason: Reason) -> Result<(), StepError> {
         let csr = CertificateRequest::create()?;
-        let request = RenewRequest { certificate_request: csr.request_pem.clone() };
+        let request = RenewRequest {
+            certificate_request: csr.request_pem.clone(),
+        };
         let response = self.request_certificate(request).await?;
         let identity = NodeIdentity::new(&response.certificate, &csr.key_pem)?;
         let node = self.keys.identity().peer().node;
         if identity.peer().node != node {
-            return Err(StepError::WrongNode { node: identity.peer().node });
+            return Err(StepError::WrongNode {
+                node: identity.peer().node,
+            });
         }
         // Install the trust bundle before installing the node's new certificate. The bundle contains the cross-signed
         // root CA certificate, and the node must send both certificates in TLS handshakes.
@@ -253,7 +262,11 @@ impl CertificateRenewer {
         {
             tracing::warn!(%clocks, "clock skew detected between this node and the manager that issued its certificate");
         }
-        tracing::info!(?reason, role = identity.peer().role.as_str(), "renewed node certificate");
+        tracing::info!(
+            ?reason,
+            role = identity.peer().role.as_str(),
+            "renewed node certificate"
+        );
         Ok(())
     }
 
@@ -270,7 +283,12 @@ impl CertificateRenewer {
         match (response, phase, own.check_validity(UnixSeconds::from(now))) {
             (Err(error), ManagerPhase::Active(manager), Err(_)) => {
                 tracing::warn!(%error, "this manager's certificate is not valid now; issuing a new one");
-                Ok(certificates::renew(&manager.raft.store(), own.node, &request, now)?)
+                Ok(certificates::renew(
+                    &manager.raft.store(),
+                    own.node,
+                    &request,
+                    now,
+                )?)
             }
             (response, ..) => response,
         }
@@ -283,7 +301,9 @@ impl CertificateRenewer {
         if self.reported_pem.as_ref() == Some(&certificate) {
             return Ok(());
         }
-        let request = UsedRequest { certificate: certificate.clone() };
+        let request = UsedRequest {
+            certificate: certificate.clone(),
+        };
         self.call_managers(|mut client| {
             let request = request.clone();
             async move { client.used(request).await }
@@ -326,8 +346,8 @@ impl CertificateRenewer {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::id::ClusterId;
     use mesh_identity::CertificateAuthority;
+    use mesh_model::id::ClusterId;
 
     use super::*;
 
@@ -336,7 +356,9 @@ mod tests {
     fn identity(authority: &CertificateAuthority, role: Role, made: SystemTime) -> NodeIdentity {
         let request = CertificateRequest::create().unwrap();
         let subject = (NodeId::from_bits(1), role, ClusterId::from_bits(2));
-        let certificate = authority.issue(&request.request_pem, subject, made, VALIDITY).unwrap();
+        let certificate = authority
+            .issue(&request.request_pem, subject, made, VALIDITY)
+            .unwrap();
         NodeIdentity::new(&certificate, &request.key_pem).unwrap()
     }
 
@@ -355,15 +377,29 @@ mod tests {
         let authority = CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap();
         let own = identity(&authority, Role::Worker, made);
         let issuer = Some(authority.root().digest());
-        let known = RenewalInputs { own: &own, issuer, role_spec: None, is_manager: false };
-        let at = |hours| known.due(UnixSeconds::from(made + Duration::from_hours(hours))).unwrap();
-        let Due::Later(wait) = at(0) else { panic!("{:?}", at(0)) };
+        let known = RenewalInputs {
+            own: &own,
+            issuer,
+            role_spec: None,
+            is_manager: false,
+        };
+        let at = |hours| {
+            known
+                .due(UnixSeconds::from(made + Duration::from_hours(hours)))
+                .unwrap()
+        };
+        let Due::Later(wait) = at(0) else {
+            panic!("{:?}", at(0))
+        };
         assert!((VALIDITY / 2..=VALIDITY * 8 / 10).contains(&wait), "{wait:?}");
         assert!(matches!(at(49), Due::Later(_)));
         for hours in [81, 99, 101, 1000] {
             assert_eq!(at(hours), Due::Now(Reason::Age), "{hours}");
         }
-        assert_eq!(known.due(UnixSeconds::from(made + wait)).unwrap(), Due::Now(Reason::Age));
+        assert_eq!(
+            known.due(UnixSeconds::from(made + wait)).unwrap(),
+            Due::Now(Reason::Age)
+        );
     }
 
     #[test]
@@ -371,20 +407,36 @@ mod tests {
         let made = SystemTime::now();
         let authority = CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap();
         let own = identity(&authority, Role::Worker, made);
-        for (hours_early, is_manager, is_due) in
-            [(1, true, false), (3, false, true), (99, false, true), (101, false, false), (101, true, true)]
-        {
-            let known = RenewalInputs { own: &own, issuer: None, role_spec: None, is_manager };
-            let due = known.due(UnixSeconds::from(made - Duration::from_hours(hours_early))).unwrap();
-            assert_eq!(due == Due::Now(Reason::NotYetValid), is_due, "{hours_early} {is_manager}");
+        for (hours_early, is_manager, is_due) in [
+            (1, true, false),
+            (3, false, true),
+            (99, false, true),
+            (101, false, false),
+            (101, true, true),
+        ] {
+            let known = RenewalInputs {
+                own: &own,
+                issuer: None,
+                role_spec: None,
+                is_manager,
+            };
+            let due = known
+                .due(UnixSeconds::from(made - Duration::from_hours(hours_early)))
+                .unwrap();
+            assert_eq!(
+                due == Due::Now(Reason::NotYetValid),
+                is_due,
+                "{hours_early} {is_manager}"
+            );
         }
     }
 
     #[test]
     fn certificate_is_renewed_when_ca_or_effective_role_has_changed() {
         let made = SystemTime::now();
-        let (old, new) =
-            [(); 2].map(|()| CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap()).into();
+        let (old, new) = [(); 2]
+            .map(|()| CertificateAuthority::create(ClusterId::from_bits(2), made).unwrap())
+            .into();
         let issuer = Some(old.root().digest());
         for (is, wanted, signer, is_manager, reason) in [
             (Role::Worker, Role::Worker, &old, false, None),
@@ -397,7 +449,12 @@ mod tests {
         ] {
             let own = identity(&old, is, made);
             let role_spec = role_spec(wanted, signer);
-            let known = RenewalInputs { own: &own, issuer, role_spec: Some(&role_spec), is_manager };
+            let known = RenewalInputs {
+                own: &own,
+                issuer,
+                role_spec: Some(&role_spec),
+                is_manager,
+            };
             let due = known.due(UnixSeconds::from(made)).unwrap();
             let found = match due {
                 Due::Later(_) => None,

@@ -4,7 +4,6 @@
 #[cfg(test)]
 mod reference;
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,8 +14,8 @@ use mesh_agent::host::node_description::Describer;
 use mesh_api::user::TLS_PORT;
 use mesh_api_server::backend::RuntimeChoice;
 use mesh_api_server::tls::is_server_name;
-use mesh_core::label;
 use mesh_dataplane::XdpMode;
+use mesh_model::label;
 use mesh_rpc::MANAGEMENT_PORT;
 use serde::Deserialize;
 
@@ -34,7 +33,10 @@ pub enum ConfigError {
     Read { path: PathBuf, source: std::io::Error },
     /// The configuration file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("{path}: {}", .source.to_string().trim().replace('\n', " "))]
-    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    Parse {
+        path: PathBuf,
+        source: Box<toml::de::Error>,
+    },
     /// A setting has an invalid value.
     #[error("--{setting} {value:?}: {reason}")]
     Value {
@@ -162,19 +164,39 @@ impl Config {
     /// Merges `settings` (flags and environment) with the configuration file and the defaults. Fails if the file cannot
     /// be read or parsed, or if a value is invalid.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
-        let file = settings.config.as_deref().map(ConfigFile::read).transpose()?.unwrap_or_default();
-        let uplinks = if settings.uplinks.is_empty() { file.uplinks } else { settings.uplinks };
+        let file = settings
+            .config
+            .as_deref()
+            .map(ConfigFile::read)
+            .transpose()?
+            .unwrap_or_default();
+        let uplinks = if settings.uplinks.is_empty() {
+            file.uplinks
+        } else {
+            settings.uplinks
+        };
         let named = settings.node_generic_resources;
-        let named = if named.is_empty() { file.node_generic_resources } else { named };
+        let named = if named.is_empty() {
+            file.node_generic_resources
+        } else {
+            named
+        };
         let generic = generic_resources::parse(&named)
             .map_err(|(text, reason)| invalid_value("node-generic-resource", &text, reason))?;
         let host = settings.host.or(file.host);
         let tls_addr = settings.tls_addr.or(file.tls_addr);
-        let tls_names = if settings.tls_names.is_empty() { file.tls_names } else { settings.tls_names };
+        let tls_names = if settings.tls_names.is_empty() {
+            file.tls_names
+        } else {
+            settings.tls_names
+        };
         let listen = settings.listen_addr.or(file.listen_addr);
         let metrics = settings.metrics_addr.or(file.metrics_addr);
         let cgroup = settings.cgroup_parent.or(file.cgroup_parent);
-        let runtime = settings.runtime.or(file.runtime).unwrap_or_else(|| "auto".to_owned());
+        let runtime = settings
+            .runtime
+            .or(file.runtime)
+            .unwrap_or_else(|| "auto".to_owned());
         let xdp = settings.xdp.or(file.xdp).unwrap_or_else(|| "auto".to_owned());
         let docker = settings.docker_host.or(file.docker_host);
         let docker = docker.unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned());
@@ -182,50 +204,102 @@ impl Config {
         let docker_dir = settings.docker_dir.or(file.docker_dir);
         // Prefix Docker volume names with the last component of `docker_dir`. Nodes that share a Docker Engine then get
         // distinct volume names, provided that this component differs between the nodes.
-        let node = docker_dir.as_deref().and_then(Path::file_name).map(|name| name.to_string_lossy());
+        let node = docker_dir
+            .as_deref()
+            .and_then(Path::file_name)
+            .map(|name| name.to_string_lossy());
         let docker_volume_prefix = node.map_or_else(String::new, |node| format!("{node}-"));
         let docker_dir = docker_dir.unwrap_or_else(|| run_dir.join("docker"));
         let data_dir = absolute("data-dir", settings.data_dir.or(file.data_dir), "/var/lib/mesh")?;
         let hook = settings.acme_dns_hook.or(file.acme_dns_hook);
         Ok(Self {
-            acme_dns_hook: hook.map(|path| absolute("acme-dns-hook", Some(path), "")).transpose()?,
+            acme_dns_hook: hook
+                .map(|path| absolute("acme-dns-hook", Some(path), ""))
+                .transpose()?,
             backups: backups(
-                settings.backup_dir.or(file.backup_dir).unwrap_or_else(|| data_dir.join("backups")),
-                settings.backup_interval.or(file.backup_interval).as_deref().unwrap_or("6h"),
+                settings
+                    .backup_dir
+                    .or(file.backup_dir)
+                    .unwrap_or_else(|| data_dir.join("backups")),
+                settings
+                    .backup_interval
+                    .or(file.backup_interval)
+                    .as_deref()
+                    .unwrap_or("6h"),
                 settings.backup_keep.or(file.backup_keep).unwrap_or(8),
             )?,
             data_dir,
             run_dir,
             socket: socket(host.as_deref().unwrap_or("unix:///run/meshd.sock"))?,
             tls_names: check_tls_names(tls_names, tls_addr.is_some())?,
-            tls_addr: tls_addr.map(|text| address("tls-addr", &text, TLS_PORT)).transpose()?,
-            listen_addr: listen.map(|text| listen_addr(&text)).transpose()?.map(|addr| addr.to_string()),
+            tls_addr: tls_addr
+                .map(|text| address("tls-addr", &text, TLS_PORT))
+                .transpose()?,
+            listen_addr: listen
+                .map(|text| listen_addr(&text))
+                .transpose()?
+                .map(|addr| addr.to_string()),
             advertise_addr: settings.advertise_addr.or(file.advertise_addr),
             data_path_addr: settings.data_path_addr.or(file.data_path_addr),
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
-            xdp: xdp.parse().map_err(|reason: &str| invalid_value("xdp", &xdp, reason))?,
-            traffic_metrics: switch("traffic-metrics", settings.traffic_metrics.or(file.traffic_metrics))?,
+            xdp: xdp
+                .parse()
+                .map_err(|reason: &str| invalid_value("xdp", &xdp, reason))?,
+            traffic_metrics: switch(
+                "traffic-metrics",
+                settings.traffic_metrics.or(file.traffic_metrics),
+            )?,
             overlay_key_rotation: key_rotation(
-                settings.overlay_key_rotation.or(file.overlay_key_rotation).as_deref().unwrap_or("12h"),
+                settings
+                    .overlay_key_rotation
+                    .or(file.overlay_key_rotation)
+                    .as_deref()
+                    .unwrap_or("12h"),
             )?,
             image_gc: image_gc(
-                settings.image_gc_age.or(file.image_gc_age).as_deref().unwrap_or("168h"),
-                settings.image_gc_threshold.or(file.image_gc_threshold).as_deref().unwrap_or("85%"),
-                settings.image_gc_interval.or(file.image_gc_interval).as_deref().unwrap_or("1m"),
+                settings
+                    .image_gc_age
+                    .or(file.image_gc_age)
+                    .as_deref()
+                    .unwrap_or("168h"),
+                settings
+                    .image_gc_threshold
+                    .or(file.image_gc_threshold)
+                    .as_deref()
+                    .unwrap_or("85%"),
+                settings
+                    .image_gc_interval
+                    .or(file.image_gc_interval)
+                    .as_deref()
+                    .unwrap_or("1m"),
             )?,
             max_connections: settings.max_connections.or(file.max_connections),
-            metrics_addr: metrics.map(|text| address("metrics-addr", &text, METRICS_PORT)).transpose()?,
+            metrics_addr: metrics
+                .map(|text| address("metrics-addr", &text, METRICS_PORT))
+                .transpose()?,
             describer: Describer::new(generic),
-            runtime: runtime.parse().map_err(|reason: &str| invalid_value("runtime", &runtime, reason))?,
-            oci_runtime: settings.oci_runtime.or(file.oci_runtime).unwrap_or_else(|| "runc".into()),
+            runtime: runtime
+                .parse()
+                .map_err(|reason: &str| invalid_value("runtime", &runtime, reason))?,
+            oci_runtime: settings
+                .oci_runtime
+                .or(file.oci_runtime)
+                .unwrap_or_else(|| "runc".into()),
             docker_socket: parse_docker_host(&docker)
                 .map_err(|reason| invalid_value("docker-host", &docker, reason))?,
             docker_dir: absolute("docker-dir", Some(docker_dir), "")?,
             docker_volume_prefix,
-            docker_cgroup: cgroup.as_deref().map(cgroup_parent).transpose()?.map(|path| engine_cgroup(&path)),
+            docker_cgroup: cgroup
+                .as_deref()
+                .map(cgroup_parent)
+                .transpose()?
+                .map(|path| engine_cgroup(&path)),
             cgroup_parent: cgroup_parent(cgroup.as_deref().unwrap_or("mesh"))?,
-            log_level: settings.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
+            log_level: settings
+                .log_level
+                .or(file.log_level)
+                .unwrap_or_else(|| "info".to_owned()),
         })
     }
 }
@@ -233,28 +307,46 @@ impl Config {
 /// Converts a cgroup path to the form that the Docker Engine expects. A path that ends in `.slice` becomes a slice name
 /// for the systemd cgroup driver. Any other path becomes an absolute path.
 fn engine_cgroup(path: &str) -> String {
-    let is_slice = Path::new(path).extension().is_some_and(|extension| extension == "slice");
-    if is_slice { path.rsplit('/').next().unwrap_or(path).to_owned() } else { format!("/{path}") }
+    let is_slice = Path::new(path)
+        .extension()
+        .is_some_and(|extension| extension == "slice");
+    if is_slice {
+        path.rsplit('/').next().unwrap_or(path).to_owned()
+    } else {
+        format!("/{path}")
+    }
 }
 
 impl ConfigFile {
     fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text =
-            fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        toml::from_str(&text)
-            .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })
+        let text = mesh_text::read_file(path)
+            .and_then(mesh_text::intact)
+            .map_err(|source| ConfigError::Read {
+                path: path.to_owned(),
+                source,
+            })?;
+        toml::from_str(&text).map_err(|source| ConfigError::Parse {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })
     }
 }
 
 fn invalid_value(setting: &'static str, value: &str, reason: impl Into<String>) -> ConfigError {
-    ConfigError::Value { setting, value: value.to_owned(), reason: reason.into() }
+    ConfigError::Value {
+        setting,
+        value: value.to_owned(),
+        reason: reason.into(),
+    }
 }
 
 fn check_tls_names(names: Vec<String>, has_listener: bool) -> Result<Vec<String>, ConfigError> {
     match names.iter().find(|name| !has_listener || !is_server_name(name)) {
-        Some(name) if has_listener => {
-            Err(invalid_value("tls-name", name, "expected a DNS name or an IP address"))
-        }
+        Some(name) if has_listener => Err(invalid_value(
+            "tls-name",
+            name,
+            "expected a DNS name or an IP address",
+        )),
         Some(name) => Err(invalid_value("tls-name", name, "requires --tls-addr")),
         None => Ok(names),
     }
@@ -272,7 +364,11 @@ fn switch(name: &'static str, text: Option<String>) -> Result<bool, ConfigError>
 fn key_rotation(text: &str) -> Result<Duration, ConfigError> {
     let period = label::duration(text).ok().filter(|period| period.as_secs() >= 5);
     period.ok_or_else(|| {
-        invalid_value("overlay-key-rotation", text, "expected a duration of at least 5s, such as 12h")
+        invalid_value(
+            "overlay-key-rotation",
+            text,
+            "expected a duration of at least 5s, such as 12h",
+        )
     })
 }
 
@@ -282,25 +378,41 @@ fn image_gc(age: &str, threshold: &str, interval: &str) -> Result<GcPolicy, Conf
             .map_err(|_| invalid_value("image-gc-age", age, "use a duration such as 24h, or off"))
     };
     let parse_threshold = || {
-        let percent =
-            threshold.trim_end_matches('%').parse().ok().filter(|percent| (1..=100).contains(percent));
+        let percent = threshold
+            .trim_end_matches('%')
+            .parse()
+            .ok()
+            .filter(|percent| (1..=100).contains(percent));
         percent.ok_or_else(|| invalid_value("image-gc-threshold", threshold, "use 1% to 100%, or off"))
     };
-    let period = label::duration(interval).ok().filter(|period| period.as_millis() >= 100);
+    let period = label::duration(interval)
+        .ok()
+        .filter(|period| period.as_millis() >= 100);
     Ok(GcPolicy {
         max_age: (age != "off").then(parse_age).transpose()?,
         disk_threshold: (threshold != "off").then(parse_threshold).transpose()?,
         interval: period.ok_or_else(|| {
-            invalid_value("image-gc-interval", interval, "expected a duration of at least 100ms, such as 1m")
+            invalid_value(
+                "image-gc-interval",
+                interval,
+                "expected a duration of at least 100ms, such as 1m",
+            )
         })?,
     })
 }
 
 fn backups(dir: PathBuf, interval: &str, keep: usize) -> Result<BackupPolicy, ConfigError> {
     let parse_interval = || {
-        label::duration(interval).ok().filter(|period| period.as_secs() >= 1).ok_or_else(|| {
-            invalid_value("backup-interval", interval, "use a duration of at least 1s, such as 6h, or off")
-        })
+        label::duration(interval)
+            .ok()
+            .filter(|period| period.as_secs() >= 1)
+            .ok_or_else(|| {
+                invalid_value(
+                    "backup-interval",
+                    interval,
+                    "use a duration of at least 1s, such as 6h, or off",
+                )
+            })
     };
     if keep == 0 {
         return Err(invalid_value(
@@ -310,7 +422,11 @@ fn backups(dir: PathBuf, interval: &str, keep: usize) -> Result<BackupPolicy, Co
         ));
     }
     let interval = (interval != "off").then(parse_interval).transpose()?;
-    Ok(BackupPolicy { dir: absolute("backup-dir", Some(dir), "")?, interval, keep })
+    Ok(BackupPolicy {
+        dir: absolute("backup-dir", Some(dir), "")?,
+        interval,
+        keep,
+    })
 }
 
 fn absolute(setting: &'static str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {
@@ -318,14 +434,22 @@ fn absolute(setting: &'static str, given: Option<PathBuf>, default: &str) -> Res
     if path.is_absolute() {
         Ok(path)
     } else {
-        Err(invalid_value(setting, &path.display().to_string(), "expected an absolute path"))
+        Err(invalid_value(
+            setting,
+            &path.display().to_string(),
+            "expected an absolute path",
+        ))
     }
 }
 
 fn socket(host: &str) -> Result<PathBuf, ConfigError> {
     match host.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(path.into()),
-        _ => Err(invalid_value("host", host, "expected unix:///PATH with an absolute path")),
+        _ => Err(invalid_value(
+            "host",
+            host,
+            "expected unix:///PATH with an absolute path",
+        )),
     }
 }
 
@@ -361,7 +485,9 @@ fn cgroup_parent(text: &str) -> Result<String, ConfigError> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::spec::GenericAmount;
+    use std::fs;
+
+    use mesh_model::spec::GenericAmount;
 
     use super::*;
 
@@ -376,7 +502,11 @@ mod tests {
             node-generic-resources = [\"gpu=UUID1\", \"ssd=2\"]\n",
         )
         .unwrap();
-        let settings = Settings { config: Some(path), data_dir: Some("/flag".into()), ..Settings::default() };
+        let settings = Settings {
+            config: Some(path),
+            data_dir: Some("/flag".into()),
+            ..Settings::default()
+        };
         let config = Config::new(settings).unwrap();
         assert_eq!(config.data_dir, Path::new("/flag"));
         assert_eq!(config.uplinks, ["eth1"]);
@@ -394,7 +524,11 @@ mod tests {
         for text in ["nope = 1", "data-dir = ", "data-path-port = 99999"] {
             let path = dir.path().join("meshd.toml");
             fs::write(&path, text).unwrap();
-            let error = Config::new(Settings { config: Some(path), ..Settings::default() }).unwrap_err();
+            let error = Config::new(Settings {
+                config: Some(path),
+                ..Settings::default()
+            })
+            .unwrap_err();
             let line = error.to_string();
             assert!(line.contains("meshd.toml") && !line.contains('\n'), "{line}");
         }
@@ -408,11 +542,17 @@ mod tests {
             ("--backup-keep", |s| s.backup_keep = Some(0)),
             ("--backup-dir", |s| s.backup_dir = Some("relative".into())),
             ("--image-gc-age", |s| s.image_gc_age = Some("7".into())),
-            ("--image-gc-threshold", |s| s.image_gc_threshold = Some("101%".into())),
+            ("--image-gc-threshold", |s| {
+                s.image_gc_threshold = Some("101%".into());
+            }),
             ("--image-gc-interval", |s| s.image_gc_interval = Some("0".into())),
-            ("--node-generic-resource", |s| s.node_generic_resources = vec!["gpu".into()]),
+            ("--node-generic-resource", |s| {
+                s.node_generic_resources = vec!["gpu".into()];
+            }),
             ("--runtime", |s| s.runtime = Some("podman".into())),
-            ("--docker-host", |s| s.docker_host = Some("tcp://192.0.2.1:2375".into())),
+            ("--docker-host", |s| {
+                s.docker_host = Some("tcp://192.0.2.1:2375".into());
+            }),
             ("--xdp", |s| s.xdp = Some("fast".into())),
             ("--metrics-addr", |s| s.metrics_addr = Some("127.0.0.1:x".into())),
             ("--host", |s| s.host = Some("tcp://0.0.0.0:2375".into())),

@@ -12,22 +12,22 @@ mod rejoin;
 mod report;
 mod restore;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_agent::network::dns_socket;
 use mesh_agent::session::{CloseReason, SessionState};
 use mesh_api_server::backend::{InitRequest, JoinRequest};
 use mesh_api_server::engine::Engine;
-use mesh_api_server::observe::monitor::Monitor;
 use mesh_api_server::remote_api::RemoteApi;
-use mesh_core::id::NodeId;
 use mesh_dataplane::Dataplane;
 use mesh_dns::client::{DnsControl, QueryWatch};
 use mesh_identity::LockError;
 use mesh_manager::transport::LocalManager;
+use mesh_model::id::NodeId;
 use mesh_process::essential;
 use mesh_raft::Raft;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 use self::init::NewCluster;
@@ -68,7 +68,6 @@ struct Inner {
     api: RemoteApi,
     /// Client for the local Docker Engine. The engine might not be installed or running.
     engine: Engine,
-    monitor: Monitor,
 }
 
 /// The node's cluster membership state.
@@ -139,7 +138,9 @@ impl Daemon {
                     state.move_cluster_aside()?;
                 }
                 state.clear_cluster()?;
-                config.describer.set_runtime(NodeRuntime::preferred(config.runtime, &config).as_str());
+                config
+                    .describer
+                    .set_runtime(NodeRuntime::preferred(config.runtime, &config).as_str());
                 Status::Inactive
             }
         };
@@ -151,13 +152,12 @@ impl Daemon {
                 status: Mutex::new(status),
                 api,
                 engine,
-                monitor: Monitor::default(),
             }),
         })
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {
-        self.inner.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.status.lock()
     }
 
     fn set_status(&self, status: Status) {
@@ -239,7 +239,9 @@ impl Daemon {
     }
 
     async fn create_cluster(&self, new_cluster: NewCluster) -> Result<Arc<ActiveNode>, DaemonError> {
-        let Inner { config, state, api, .. } = &*self.inner;
+        let Inner {
+            config, state, api, ..
+        } = &*self.inner;
         let needs = Needs {
             runtime: new_cluster.membership.runtime,
             listen: new_cluster.membership.listen_addr,
@@ -250,19 +252,41 @@ impl Daemon {
         let listener = manager_lifecycle::listen(new_cluster.membership.listen_addr).await?;
         state.clear_cluster()?;
         state.identity().save_trust(&new_cluster.trust)?;
-        let NewCluster { identity, unlock, autolock, .. } = new_cluster;
+        let NewCluster {
+            identity,
+            unlock,
+            autolock,
+            ..
+        } = new_cluster;
         let keys = Keys::for_first_manager(state.identity(), identity, unlock, autolock)?;
         let raft_id = new_cluster.membership.raft_id.unwrap_or(FIRST_MANAGER);
-        let own = LocalManager { raft_id, addr: new_cluster.membership.manager_addr() };
+        let own = LocalManager {
+            raft_id,
+            addr: new_cluster.membership.manager_addr(),
+        };
         let (raft, transport) = manager_lifecycle::raft_config(state, &keys, own)?;
         let raft = match new_cluster.backup {
             Some(backup) => Raft::restore(raft, backup, new_cluster.first).await,
             None => Raft::bootstrap(raft, new_cluster.first).await,
         };
         let raft = raft.map_err(|error| DaemonError::part("raft", &error))?;
-        let manager = ManagerStart::Bootstrapped { raft: raft.clone(), transport, listener };
+        let manager = ManagerStart::Bootstrapped {
+            raft: raft.clone(),
+            transport,
+            listener,
+        };
         state.save(&new_cluster.membership)?;
-        match ActiveNode::start(config, state, new_cluster.membership, keys, manager, api, programs).await {
+        match ActiveNode::start(
+            config,
+            state,
+            new_cluster.membership,
+            keys,
+            manager,
+            api,
+            programs,
+        )
+        .await
+        {
             Ok(member) => Ok(Arc::new(member)),
             Err(error) => {
                 raft.shutdown().await;
@@ -367,17 +391,27 @@ impl Daemon {
         let config = &self.inner.config;
         let addresses = &local_addresses().await?;
         let selected = Addresses::select(config, request, remotes, addresses).await?;
-        config.describer.update(|engine| engine.candidates = selected.tunnel_candidates(addresses));
+        config
+            .describer
+            .update(|engine| engine.candidates = selected.tunnel_candidates(addresses));
         Ok(selected)
     }
 }
 
 fn requested_by_init(request: &InitRequest) -> RequestedAddresses<'_> {
-    RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr])
+    RequestedAddresses::new([
+        &request.listen_addr,
+        &request.advertise_addr,
+        &request.data_path_addr,
+    ])
 }
 
 fn requested_by_join(request: &JoinRequest) -> RequestedAddresses<'_> {
-    RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr])
+    RequestedAddresses::new([
+        &request.listen_addr,
+        &request.advertise_addr,
+        &request.data_path_addr,
+    ])
 }
 
 /// Returns the addresses of a cluster member after applying `request` and the daemon's flags. See
@@ -387,7 +421,11 @@ async fn changed_addresses(
     membership: &Membership,
     request: RequestedAddresses<'_>,
 ) -> Result<Addresses, DaemonError> {
-    membership.addresses().change(request, RequestedAddresses::flags(config), &local_addresses().await?)
+    membership.addresses().change(
+        request,
+        RequestedAddresses::flags(config),
+        &local_addresses().await?,
+    )
 }
 
 /// Applies the address and runtime flags of a restarted daemon to the saved `membership`, and persists the result.
@@ -397,7 +435,12 @@ async fn apply_flags(
     mut membership: Membership,
 ) -> Result<Membership, DaemonError> {
     let addresses = changed_addresses(config, &membership, RequestedAddresses::default()).await?;
-    let Addresses { listen, advertise, data_path, .. } = addresses;
+    let Addresses {
+        listen,
+        advertise,
+        data_path,
+        ..
+    } = addresses;
     tracing::info!(%listen, %advertise, %data_path, "selected the node's addresses");
     if addresses != membership.addresses() {
         membership.set_addresses(addresses);
@@ -423,11 +466,15 @@ async fn wait_for_session(member: &ActiveNode, timeout: Duration) {
 /// Waits until the store has the first volume report of `node`. The report changes the node's version, so a client that
 /// updates the node right after `swarm init` would otherwise fail with "update out of sequence".
 async fn wait_for_volume_report(member: &ActiveNode, node: NodeId) {
-    let Some(ActiveManager { raft, .. }) = member.manager().serving() else { return };
+    let Some(ActiveManager { raft, .. }) = member.manager().serving() else {
+        return;
+    };
     let mut commits = raft.commits();
     let is_pending = || {
         let store = raft.store();
-        store.node(node).is_some_and(|node| node.description.volumes.is_none())
+        store
+            .node(node)
+            .is_some_and(|node| node.description.volumes.is_none())
     };
     while is_pending() && commits.recv().await.is_ok() {}
 }

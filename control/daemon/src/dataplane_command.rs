@@ -33,14 +33,24 @@ pub fn run(run_dir: PathBuf, action: &DataplaneAction) -> Result<(), DataplaneCo
         DataplaneAction::Apply { file } => Some(read_state(file)?),
         DataplaneAction::Clear => None,
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
-        let config = mesh_dataplane::Config { run_dir, ..mesh_dataplane::Config::default() };
+        let config = mesh_dataplane::Config {
+            run_dir,
+            ..mesh_dataplane::Config::default()
+        };
         let dataplane = Dataplane::open(config).await?;
         match state {
             Some(state) => {
                 let report = dataplane.apply(state).await?;
-                for step in report.devices.iter().cloned().chain(report.maps.iter().map(ToString::to_string))
+                for step in report
+                    .devices
+                    .iter()
+                    .cloned()
+                    .chain(report.maps.iter().map(ToString::to_string))
                 {
                     println!("{step}");
                 }

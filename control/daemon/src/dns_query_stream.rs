@@ -5,10 +5,10 @@ use futures_util::stream::BoxStream;
 use mesh_api::mesh::DnsQueryRecord;
 use mesh_api_server::error::ApiError;
 use mesh_convert::time_text;
-use mesh_core::id::TaskId;
 use mesh_core::store::Store;
 use mesh_dns::client::QueryWatch;
 use mesh_dns::question::AnsweredQuery;
+use mesh_model::id::TaskId;
 use mesh_rpc::clock::now;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -81,7 +81,14 @@ async fn bypass_fast_path(daemon: &Daemon, bypass: bool) {
 }
 
 fn to_api_query(question: AnsweredQuery, store: Option<&Store>) -> DnsQueryRecord {
-    let AnsweredQuery { task, name, kind, code, answers, left_out } = question;
+    let AnsweredQuery {
+        task,
+        name,
+        kind,
+        code,
+        answers,
+        left_out,
+    } = question;
     let known = store.and_then(|store| Some(store.task(task.parse::<TaskId>().ok()?)?.name()));
     DnsQueryRecord {
         time: time_text(now()),

@@ -14,6 +14,7 @@ use mesh_core::command::Refusal;
 use mesh_dataplane::DataplaneError;
 use mesh_identity::files::FileError;
 use mesh_identity::{IdentityError, LockError};
+use mesh_node_service::ServiceError;
 use mesh_rpc::error::chain;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::sockets::PortHolder;
@@ -205,6 +206,12 @@ fn port_conflict_hint(holder: &PortHolder) -> &'static str {
     }
 }
 
+impl From<DaemonError> for ServiceError {
+    fn from(error: DaemonError) -> Self {
+        ApiError::from(error).into()
+    }
+}
+
 impl From<DaemonError> for ApiError {
     fn from(error: DaemonError) -> Self {
         let status = match error {
@@ -253,18 +260,26 @@ impl From<DaemonError> for ApiError {
 impl DaemonError {
     /// Wraps `error` and its causes with the name of the component that failed.
     pub fn part(part: &'static str, error: &dyn Error) -> Self {
-        Self::Part { part, message: chain(error) }
+        Self::Part {
+            part,
+            message: chain(error),
+        }
     }
 
     /// Wraps an error from opening the dataplane.
-    #[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "this function is passed to `map_err`"
+    )]
     pub fn dataplane(error: DataplaneError) -> Self {
         let (part, message) = ("dataplane", chain(&error));
         // Do not report the host as unsupported if loading the eBPF programs failed only for lack of memory or file
         // descriptors.
         let mut causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
         let is_shortage = causes.any(|cause| {
-            let code = cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
+            let code = cause
+                .downcast_ref::<io::Error>()
+                .and_then(io::Error::raw_os_error);
             matches!(code, Some(ENOMEM | EAGAIN | EMFILE | ENFILE))
         });
         match error {
@@ -274,7 +289,10 @@ impl DaemonError {
     }
 
     /// Wraps an error from opening the container runtime.
-    #[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "this function is passed to `map_err`"
+    )]
     pub fn runtime(error: RuntimeError) -> Self {
         let (part, message) = ("runtime", chain(&error));
         match error {
@@ -293,12 +311,36 @@ mod tests {
     #[test]
     fn lifecycle_errors_match_swarm_status_and_message() {
         for (error, status, message) in [
-            (DaemonError::NoCluster, 503, "This node is not a swarm manager. Use"),
-            (DaemonError::NotManager, 503, "This node is not a swarm manager. Worker nodes"),
-            (DaemonError::AlreadyMember, 503, "This node is already part of a swarm."),
-            (DaemonError::LastManager, 503, "You are attempting to leave the swarm"),
-            (DaemonError::JoinTimeout, 503, "Timeout was reached before node joined."),
-            (DaemonError::NoAddress, 400, "could not find the system's IP address"),
+            (
+                DaemonError::NoCluster,
+                503,
+                "This node is not a swarm manager. Use",
+            ),
+            (
+                DaemonError::NotManager,
+                503,
+                "This node is not a swarm manager. Worker nodes",
+            ),
+            (
+                DaemonError::AlreadyMember,
+                503,
+                "This node is already part of a swarm.",
+            ),
+            (
+                DaemonError::LastManager,
+                503,
+                "You are attempting to leave the swarm",
+            ),
+            (
+                DaemonError::JoinTimeout,
+                503,
+                "Timeout was reached before node joined.",
+            ),
+            (
+                DaemonError::NoAddress,
+                400,
+                "could not find the system's IP address",
+            ),
             (LockError::NotLocked.into(), 409, ""),
         ] {
             let error = ApiError::from(error);

@@ -14,9 +14,9 @@ use mesh_agent::helpers::{encryption, gateway};
 use mesh_agent::network::{dns_socket, stop_dns_server};
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::SessionState;
-use mesh_core::id::TaskId;
-use mesh_core::label::ATTACHMENT;
 use mesh_identity::files::FileError;
+use mesh_model::id::TaskId;
+use mesh_model::label::ATTACHMENT;
 use mesh_rpc::clock::now;
 use mesh_runtime::Runtime;
 use mesh_runtime::task::{ExistingTask, RunState};
@@ -49,7 +49,10 @@ pub async fn stop_service_tasks(node: &ActiveNode) {
     let tasks = node.runtime().list().await;
     let (stopped, done) = oneshot::channel();
     // Ignore a send error, which means that the agent has stopped. The wait then ends immediately.
-    let _ = node.agent().events.send(Event::HostShutdown { deregister, stopped });
+    let _ = node
+        .agent()
+        .events
+        .send(Event::HostShutdown { deregister, stopped });
     within_grace_period(&tasks, done).await;
 }
 
@@ -81,11 +84,14 @@ async fn stop_containers(config: &Config, runtime: &dyn Runtime) {
     let mut tasks = runtime.list().await;
     tasks.retain(|task| !matches!(task.state, RunState::Exited { .. }));
     // Stop the sandboxes last, because they provide the networks of the standalone containers.
-    let (sandboxes, others): (Vec<_>, Vec<_>) =
-        tasks.into_iter().partition(|task| task.launch.labels.contains_key(ATTACHMENT));
+    let (sandboxes, others): (Vec<_>, Vec<_>) = tasks
+        .into_iter()
+        .partition(|task| task.launch.labels.contains_key(ATTACHMENT));
     for tasks in [others, sandboxes].iter().filter(|tasks| !tasks.is_empty()) {
         let stops = tasks.iter().map(|task| stop(runtime, task));
-        let stopped = within_grace_period(tasks, join_all(stops)).await.unwrap_or_default();
+        let stopped = within_grace_period(tasks, join_all(stops))
+            .await
+            .unwrap_or_default();
         if let Err(error) = record(config, stopped).await {
             tracing::error!(%error, "cannot record that tasks were shut down; they will be reported as failed");
         }
@@ -118,10 +124,16 @@ async fn record(config: &Config, stopped: Vec<(TaskId, Option<i32>)>) -> Result<
 /// Waits for `work` to stop `tasks`. Returns `None` if that takes longer than their longest stop grace period plus
 /// [`MARGIN`]. Extends systemd's stop timeout beyond that limit.
 async fn within_grace_period<T>(tasks: &[ExistingTask], work: impl Future<Output = T>) -> Option<T> {
-    let longest = tasks.iter().map(|task| task.launch.stop_grace_period).max().unwrap_or_default();
+    let longest = tasks
+        .iter()
+        .map(|task| task.launch.stop_grace_period)
+        .max()
+        .unwrap_or_default();
     let limit = longest.saturating_add(MARGIN);
     let extension = u32::try_from(limit.saturating_add(MARGIN).as_micros()).unwrap_or(u32::MAX);
     systemd::notify(&NotifyState::ExtendTimeoutUsec(extension));
     let result = timeout(limit, work).await;
-    result.inspect_err(|_| tracing::error!(?limit, "timed out waiting for tasks to stop")).ok()
+    result
+        .inspect_err(|_| tracing::error!(?limit, "timed out waiting for tasks to stop"))
+        .ok()
 }

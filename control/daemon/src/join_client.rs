@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_agent::host::node_description::Describer;
-use mesh_core::spec::Availability;
-use mesh_core::version::ClusterVersion;
 use mesh_identity::tls::{NodeIdentity, joiner_config};
 use mesh_identity::{CertificateRequest, IdentityError, JoinToken, ReloadableTls, TrustBundle};
+use mesh_model::spec::Availability;
+use mesh_model::version::ClusterVersion;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::error::chain;
 use mesh_rpc::proto::join_client::JoinClient as JoinRpc;
@@ -92,8 +92,9 @@ impl JoinClient {
 
     /// Tries the addresses of `remote` in turn, so that an address that drops packets does not hide the others.
     async fn try_each_address(&self, remote: &str, csr: &CertificateRequest) -> Result<Joined, AttemptError> {
-        let addrs =
-            look_up(remote).await.map_err(|error| AttemptError::Temporary(format!("{remote}: {error}")))?;
+        let addrs = look_up(remote)
+            .await
+            .map_err(|error| AttemptError::Temporary(format!("{remote}: {error}")))?;
         let mut errors = Vec::new();
         for addr in addrs {
             match self.try_join(&addr.to_string(), csr).await {
@@ -113,14 +114,16 @@ impl JoinClient {
         let request = self.request(csr);
         let result = tokio::time::timeout(REQUEST_TIMEOUT, client.join(request)).await;
         match result {
-            Ok(Ok(response)) => {
-                self.accept_response(response.get_ref(), csr).map_err(AttemptError::Permanent)
-            }
+            Ok(Ok(response)) => self
+                .accept_response(response.get_ref(), csr)
+                .map_err(AttemptError::Permanent),
             Ok(Err(status)) if is_retryable(status.code()) => {
                 Err(AttemptError::Temporary(format!("{remote}: {}", status.message())))
             }
             Ok(Err(status)) => Err(refused(remote, &self.rejection_message(&status))),
-            Err(_) => Err(AttemptError::Temporary(format!("join request to {remote} timed out"))),
+            Err(_) => Err(AttemptError::Temporary(format!(
+                "join request to {remote} timed out"
+            ))),
         }
     }
 
@@ -162,11 +165,18 @@ impl JoinClient {
     fn accept_response(&self, given: &JoinResponse, csr: &CertificateRequest) -> Result<Joined, DaemonError> {
         let trust = TrustBundle::from_pem(&given.trust)?;
         if trust.root(self.token.root).is_none() {
-            return Err(IdentityError::FingerprintMismatch { expected: self.token.root.to_string() }.into());
+            return Err(IdentityError::FingerprintMismatch {
+                expected: self.token.root.to_string(),
+            }
+            .into());
         }
         let identity = NodeIdentity::new(&given.certificate, &csr.key_pem)?;
         let peer = identity.peer();
-        let managers: Vec<_> = given.managers.iter().filter_map(|addr| addr.parse().ok()).collect();
+        let managers: Vec<_> = given
+            .managers
+            .iter()
+            .filter_map(|addr| addr.parse().ok())
+            .collect();
         let membership = Membership {
             node: peer.node,
             cluster: peer.cluster,
@@ -187,7 +197,12 @@ impl JoinClient {
         for warning in &given.warnings {
             tracing::warn!("{warning}");
         }
-        Ok(Joined { membership, identity, trust, warnings: given.warnings.clone() })
+        Ok(Joined {
+            membership,
+            identity,
+            trust,
+            warnings: given.warnings.clone(),
+        })
     }
 }
 

@@ -7,19 +7,20 @@
 //!
 //! The keys of the node's tunnel are part of its identity, so they are in the same file as the TLS key.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::object::Cluster;
-use mesh_core::secret::SecretString;
 use mesh_core::store::Change;
 use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{DataKeys, IdentityError, KeyFile, LockError, ManagerKeys, UnlockKey};
+use mesh_model::object::Cluster;
+use mesh_model::secret::SecretString;
 use mesh_raft::disk::{DataKey, KeyRing as RaftKeys};
 use mesh_raft::{Raft, ReadError, ReencryptError};
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::entropy::SystemEntropy;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -87,7 +88,10 @@ enum KeysError {
 impl LockedKeys {
     /// Decrypts the keys. Fails if `key` is wrong or the file's contents are invalid.
     pub fn unlock(&self, key: &UnlockKey) -> Result<Keys, IdentityError> {
-        let keys = self.file.unlock(key).map_err(|error| self.files.key_file_error(error))?;
+        let keys = self
+            .file
+            .unlock(key)
+            .map_err(|error| self.files.key_file_error(error))?;
         opened(self.files.clone(), &keys, key.clone(), true)
     }
 }
@@ -99,20 +103,42 @@ fn opened(
     autolock: bool,
 ) -> Result<Keys, IdentityError> {
     let identity = NodeIdentity::from_pem(&keys.node_pem)?;
-    let state_keys = StateKeys { data: keys.data.clone(), unlock, autolock };
-    Ok(Keys::of(files, PersistedKeys { identity, state_keys: Some(state_keys) }))
+    let state_keys = StateKeys {
+        data: keys.data.clone(),
+        unlock,
+        autolock,
+    };
+    Ok(Keys::of(
+        files,
+        PersistedKeys {
+            identity,
+            state_keys: Some(state_keys),
+        },
+    ))
 }
 
 impl Keys {
     fn of(files: IdentityDir, persisted: PersistedKeys) -> Self {
-        Self { inner: Arc::new(Inner { files, persisted: Mutex::new(persisted), writing: Mutex::new(true) }) }
+        Self {
+            inner: Arc::new(Inner {
+                files,
+                persisted: Mutex::new(persisted),
+                writing: Mutex::new(true),
+            }),
+        }
     }
 
     /// Persists the identity of a node that has just joined and returns its key store. Fails if the file cannot be
     /// written.
     pub fn joined(files: IdentityDir, identity: NodeIdentity) -> Result<Self, IdentityError> {
         files.save_node(&identity)?;
-        Ok(Self::of(files, PersistedKeys { identity, state_keys: None }))
+        Ok(Self::of(
+            files,
+            PersistedKeys {
+                identity,
+                state_keys: None,
+            },
+        ))
     }
 
     /// Generates data keys for a cluster's first manager and persists them with `identity`. Fails if the key file
@@ -124,7 +150,14 @@ impl Keys {
         autolock: bool,
     ) -> Result<Self, IdentityError> {
         let data = DataKeys::create(&mut SystemEntropy);
-        let persisted = PersistedKeys { identity, state_keys: Some(StateKeys { data, unlock, autolock }) };
+        let persisted = PersistedKeys {
+            identity,
+            state_keys: Some(StateKeys {
+                data,
+                unlock,
+                autolock,
+            }),
+        };
         save(&files, &persisted)?;
         Ok(Self::of(files, persisted))
     }
@@ -133,22 +166,33 @@ impl Keys {
     pub fn load(files: IdentityDir) -> Result<Stored, IdentityError> {
         let Some(file) = files.load_keys()? else {
             let identity = files.load_node()?;
-            return Ok(Stored::Open(Self::of(files, PersistedKeys { identity, state_keys: None })));
+            return Ok(Stored::Open(Self::of(
+                files,
+                PersistedKeys {
+                    identity,
+                    state_keys: None,
+                },
+            )));
         };
         if file.is_locked() {
             return Ok(Stored::Locked(LockedKeys { files, file }));
         }
         let keys = file.open().map_err(|error| files.key_file_error(error))?;
-        Ok(Stored::Open(opened(files, &keys, file.unlock_key()?.clone(), false)?))
+        Ok(Stored::Open(opened(
+            files,
+            &keys,
+            file.unlock_key()?.clone(),
+            false,
+        )?))
     }
 
     fn persisted(&self) -> MutexGuard<'_, PersistedKeys> {
-        self.inner.persisted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.persisted.lock()
     }
 
     /// Applies `change` and persists the result. On error, the keys in memory are unchanged.
     fn change(&self, change: impl FnOnce(&mut PersistedKeys)) -> Result<(), IdentityError> {
-        let is_open = self.inner.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_open = self.inner.writing.lock();
         let mut next = self.persisted().clone();
         change(&mut next);
         if *is_open {
@@ -161,17 +205,23 @@ impl Keys {
     /// Waits for any write in progress and keeps later changes off the disk, so that the caller can delete the files.
     pub async fn close(&self) {
         let inner = Arc::clone(&self.inner);
-        let close = move || *inner.writing.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        let close = move || *inner.writing.lock() = false;
         let _never_panics = tokio::task::spawn_blocking(close).await;
     }
 
     /// Stores each value of `ring` with the node's identity, until the channel closes. Failed writes are retried.
     pub async fn persist_overlay_keys(self, mut ring: watch::Receiver<Vec<u8>>) {
         let mut backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(30));
-        while ring.wait_for(|ring| *ring != self.identity().overlay_keys()).await.is_ok() {
+        while ring
+            .wait_for(|ring| *ring != self.identity().overlay_keys())
+            .await
+            .is_ok()
+        {
             let (keys, latest) = (self.clone(), ring.borrow().clone());
             let write = move || Ok(keys.change(|persisted| persisted.identity.set_overlay_keys(&latest))?);
-            match tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(KeysError::Task(error)))
+            match tokio::task::spawn_blocking(write)
+                .await
+                .unwrap_or_else(|error| Err(KeysError::Task(error)))
             {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
@@ -189,7 +239,10 @@ impl Keys {
 
     /// Returns the unlock key that currently encrypts the key file, or `None` on a worker.
     pub fn unlock_key(&self) -> Option<SecretString> {
-        self.persisted().state_keys.as_ref().map(|keys| SecretString::new(keys.unlock.to_string()))
+        self.persisted()
+            .state_keys
+            .as_ref()
+            .map(|keys| SecretString::new(keys.unlock.to_string()))
     }
 
     /// Replaces the node's certificate and private key. Fails if they cannot be persisted.
@@ -211,7 +264,11 @@ impl Keys {
         let entropy = &mut SystemEntropy;
         let data = DataKeys::create(entropy);
         let keys = raft_keys(&data);
-        let state_keys = StateKeys { data, unlock: UnlockKey::new(entropy), autolock: false };
+        let state_keys = StateKeys {
+            data,
+            unlock: UnlockKey::new(entropy),
+            autolock: false,
+        };
         self.change(|persisted| persisted.state_keys = Some(state_keys))?;
         Ok(keys)
     }
@@ -271,7 +328,10 @@ impl Keys {
         let (keys, autolock) = (self.clone(), cluster.spec.autolock);
         let relocked = tokio::task::spawn_blocking(move || keys.relock(&unlock, autolock)).await??;
         if relocked {
-            tracing::info!(autolock, "re-encrypted the manager's key file with the new unlock key");
+            tracing::info!(
+                autolock,
+                "re-encrypted the manager's key file with the new unlock key"
+            );
         }
         if let Some(keys) = self.rotating() {
             raft.reencrypt(keys).await?;
@@ -298,7 +358,11 @@ impl Keys {
         let mut failures = 0_u32;
         loop {
             let result = self.reconcile_latest(&raft).await;
-            failures = if matches!(result, Ok(()) | Err(KeysError::Read(_))) { 0 } else { failures + 1 };
+            failures = if matches!(result, Ok(()) | Err(KeysError::Read(_))) {
+                0
+            } else {
+                failures + 1
+            };
             let waited = async {
                 match &result {
                     Ok(()) => std::future::pending().await,
@@ -321,15 +385,27 @@ impl Keys {
 }
 
 fn save(files: &IdentityDir, persisted: &PersistedKeys) -> Result<(), IdentityError> {
-    let Some(state_keys) = &persisted.state_keys else { return files.save_node(&persisted.identity) };
-    let keys = ManagerKeys { data: state_keys.data.clone(), node_pem: persisted.identity.to_pem().clone() };
-    files.save_keys(&KeyFile::encrypt(&keys, &state_keys.unlock, state_keys.autolock, &mut SystemEntropy)?)
+    let Some(state_keys) = &persisted.state_keys else {
+        return files.save_node(&persisted.identity);
+    };
+    let keys = ManagerKeys {
+        data: state_keys.data.clone(),
+        node_pem: persisted.identity.to_pem().clone(),
+    };
+    files.save_keys(&KeyFile::encrypt(
+        &keys,
+        &state_keys.unlock,
+        state_keys.autolock,
+        &mut SystemEntropy,
+    )?)
 }
 
 /// Converts the key file's `DataKeys` to `RaftKeys`, with which Raft encrypts its log and snapshots.
 fn raft_keys(data: &DataKeys) -> RaftKeys {
     let key = |(id, bytes): (u32, &[u8; 32])| DataKey { id, bytes: *bytes };
-    data.older().map(key).fold(RaftKeys::new(key(data.newest())), RaftKeys::with_previous)
+    data.older()
+        .map(key)
+        .fold(RaftKeys::new(key(data.newest())), RaftKeys::with_previous)
 }
 
 #[cfg(test)]

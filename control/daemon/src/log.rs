@@ -10,10 +10,10 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use mesh_process::journal;
+use parking_lot::Mutex;
 use tracing::{Level, Metadata};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
@@ -36,9 +36,16 @@ pub fn start(filter: &str) -> Result<(), InvalidFilter> {
     let targets: Targets = filter.parse().map_err(|_| InvalidFilter(filter.to_owned()))?;
     let to_journal = journal::is_connected();
     let lines = layer()
-        .with_writer(RateLimitedLog { to_journal, ..RateLimitedLog::new(io::stderr) })
+        .with_writer(RateLimitedLog {
+            to_journal,
+            ..RateLimitedLog::new(io::stderr)
+        })
         .with_ansi(false);
-    let lines = if to_journal { lines.without_time().with_level(false).boxed() } else { lines.boxed() };
+    let lines = if to_journal {
+        lines.without_time().with_level(false).boxed()
+    } else {
+        lines.boxed()
+    };
     tracing_subscriber::registry().with(lines).with(targets).init();
     if to_journal {
         // Log panics as errors. The journal would record the default panic hook's output with the priority `info`.
@@ -50,7 +57,11 @@ pub fn start(filter: &str) -> Result<(), InvalidFilter> {
 /// Prints the error that ends the process. This works without a logger, and regardless of the log filter.
 pub fn fatal(error: &dyn Display) {
     let line = format!("meshd: {error}\n").into_bytes();
-    let line = if journal::is_connected() { with_priority(Level::ERROR, &line) } else { line };
+    let line = if journal::is_connected() {
+        with_priority(Level::ERROR, &line)
+    } else {
+        line
+    };
     // Ignore a write error, because there is nowhere else to report it.
     let _ = io::stderr().write_all(&line);
 }
@@ -64,7 +75,10 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
         Level::INFO => b"<6>",
         _ => b"<7>",
     };
-    text.split_inclusive(|byte| *byte == b'\n').flat_map(|line| prefix.iter().chain(line)).copied().collect()
+    text.split_inclusive(|byte| *byte == b'\n')
+        .flat_map(|line| prefix.iter().chain(line))
+        .copied()
+        .collect()
 }
 
 /// A log writer that applies a rate limit to each call site.
@@ -103,11 +117,15 @@ impl RateLimiter {
 
 impl<M> RateLimitedLog<M> {
     fn new(to: M) -> Self {
-        Self { to, to_journal: false, limiters: Mutex::default() }
+        Self {
+            to,
+            to_journal: false,
+            limiters: Mutex::default(),
+        }
     }
 
     fn take(&self, call_site: &'static str, bytes: usize) -> Option<u64> {
-        let mut limiters = self.limiters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiters = self.limiters.lock();
         limiters.entry(call_site).or_default().take(Instant::now(), bytes)
     }
 }
@@ -116,13 +134,21 @@ impl<'a, M: MakeWriter<'a> + 'a> MakeWriter<'a> for RateLimitedLog<M> {
     type Writer = Line<'a, M>;
 
     fn make_writer(&'a self) -> Self::Writer {
-        Line { log: self, level: Level::INFO, call_site: None }
+        Line {
+            log: self,
+            level: Level::INFO,
+            call_site: None,
+        }
     }
 
     fn make_writer_for(&'a self, line: &Metadata<'_>) -> Self::Writer {
         // Do not rate limit debug and trace lines, because the operator enabled them deliberately.
         let call_site = (*line.level() <= Level::INFO).then(|| line.name());
-        Line { log: self, level: *line.level(), call_site }
+        Line {
+            log: self,
+            level: *line.level(),
+            call_site,
+        }
     }
 }
 
@@ -137,7 +163,10 @@ struct Line<'a, M> {
 
 impl<'a, M: MakeWriter<'a>> Write for Line<'a, M> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = match self.call_site.map_or(Some(0), |call_site| self.log.take(call_site, line.len())) {
+        let text = match self
+            .call_site
+            .map_or(Some(0), |call_site| self.log.take(call_site, line.len()))
+        {
             Some(0) => line.to_vec(),
             Some(suppressed) => {
                 let text = line.strip_suffix(b"\n").unwrap_or(line);
@@ -146,7 +175,11 @@ impl<'a, M: MakeWriter<'a>> Write for Line<'a, M> {
             }
             None => return Ok(line.len()),
         };
-        let text = if self.log.to_journal { with_priority(self.level, &text) } else { text };
+        let text = if self.log.to_journal {
+            with_priority(self.level, &text)
+        } else {
+            text
+        };
         self.log.to.make_writer().write_all(&text)?;
         Ok(line.len())
     }
@@ -168,7 +201,7 @@ mod tests {
         struct Buffer(Arc<Mutex<Vec<u8>>>);
         impl Write for Buffer {
             fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-                self.0.lock().unwrap().write(text)
+                self.0.lock().write(text)
             }
             fn flush(&mut self) -> io::Result<()> {
                 Ok(())
@@ -176,9 +209,11 @@ mod tests {
         }
         let buffer = Buffer::default();
         let to = buffer.clone();
-        let lines = layer().with_writer(RateLimitedLog::new(move || to.clone())).with_ansi(false);
+        let lines = layer()
+            .with_writer(RateLimitedLog::new(move || to.clone()))
+            .with_ansi(false);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), work);
-        let text = buffer.0.lock().unwrap().clone();
+        let text = buffer.0.lock().clone();
         String::from_utf8(text).unwrap()
     }
 
@@ -193,14 +228,25 @@ mod tests {
             tracing::error!("something else");
         });
         let count = |needle: &str| log.matches(needle).count();
-        assert!((50..500).contains(&count("library warning")), "{}", count("library warning"));
-        assert!((50..500).contains(&count("repeated info")), "{}", count("repeated info"));
+        assert!(
+            (50..500).contains(&count("library warning")),
+            "{}",
+            count("library warning")
+        );
+        assert!(
+            (50..500).contains(&count("repeated info")),
+            "{}",
+            count("repeated info")
+        );
         assert_eq!((count("debug line"), count("something else")), (10_000, 1));
     }
 
     #[test]
     fn every_journal_line_starts_with_priority() {
-        assert_eq!(with_priority(Level::WARN, b"first\n<0>second\n"), b"<4>first\n<4><0>second\n");
+        assert_eq!(
+            with_priority(Level::WARN, b"first\n<0>second\n"),
+            b"<4>first\n<4><0>second\n"
+        );
     }
 
     #[test]
@@ -208,7 +254,9 @@ mod tests {
         let (mut limiter, begin) = (RateLimiter::default(), Instant::now());
         let mut take = |second: u64, lines: u32| {
             let at = begin + Duration::from_secs(second);
-            (0..lines).filter_map(|_| limiter.take(at, 256)).collect::<Vec<_>>()
+            (0..lines)
+                .filter_map(|_| limiter.take(at, 256))
+                .collect::<Vec<_>>()
         };
         assert_eq!(take(0, 1_000), [0; 65]);
         assert_eq!(take(1, 1_000), [935]);

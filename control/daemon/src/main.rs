@@ -109,7 +109,11 @@ fn with_config(mut settings: Settings, work: impl FnOnce(&Config) -> ExitCode) -
 }
 
 fn run_daemon(config: &Config, stop_tasks: bool) -> ExitCode {
-    match if stop_tasks { start::stop_tasks(config) } else { start::run(config) } {
+    match if stop_tasks {
+        start::stop_tasks(config)
+    } else {
+        start::run(config)
+    } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error, if error.is_permanent() { EX_CONFIG } else { 1 }),
     }

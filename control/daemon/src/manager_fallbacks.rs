@@ -31,8 +31,10 @@ pub async fn run(file: MembershipFile, managers: KnownManagers, session: watch::
     // The three loops are independent, so that a slow name server or a hung disk does not delay the tests.
     tokio::join!(
         resolve(&file, &session, found),
-        file.clone()
-            .persist_updates(resolved.clone(), |it, addrs| it.joined_through.resolved.clone_from(addrs)),
+        file.clone().persist_updates(resolved.clone(), |it, addrs| it
+            .joined_through
+            .resolved
+            .clone_from(addrs)),
         test(&managers, session.clone(), resolved),
     );
 }
@@ -78,10 +80,16 @@ async fn test(
             }
             continue;
         }
-        let all =
-            [resolved.borrow().clone(), managers.candidates(), managers.fallbacks()].into_iter().flatten();
-        let untested: BTreeSet<_> =
-            all.filter(|addr| !advertised.contains(addr) && proven != Some(*addr)).collect();
+        let all = [
+            resolved.borrow().clone(),
+            managers.candidates(),
+            managers.fallbacks(),
+        ]
+        .into_iter()
+        .flatten();
+        let untested: BTreeSet<_> = all
+            .filter(|addr| !advertised.contains(addr) && proven != Some(*addr))
+            .collect();
         let tests = untested.into_iter().map(|addr| async move {
             let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
             managers.set_fallback(addr, matches!(connected, Ok(Ok(_))));

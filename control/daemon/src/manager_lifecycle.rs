@@ -13,13 +13,11 @@ mod start_stop;
 mod supervisor;
 mod wait;
 
-use std::sync::{Mutex, PoisonError};
-
-use mesh_api_server::backend::EventHistory;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_identity::ReloadableTls;
 use mesh_manager::convergence::ConvergenceWatch;
 use mesh_manager::forward::LeaderClient;
+use mesh_manager::jobs::HostWatch;
 use mesh_manager::manager::Manager;
 use mesh_manager::node_clients::NodeClients;
 use mesh_manager::transport::{LocalManager, PeerTransport};
@@ -27,6 +25,8 @@ use mesh_process::essential;
 use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::{ForcedCluster, Raft, RaftConfig};
 use mesh_rpc::known_managers::KnownManagers;
+use mesh_watch::EventHistory;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -104,6 +104,8 @@ pub enum ManagerStart {
 pub struct NodeContext {
     /// The program that publishes the TXT records of DNS-01 challenges.
     pub acme_dns_hook: Option<std::path::PathBuf>,
+    /// The services of this node that the manager's jobs need.
+    pub job_host: HostWatch,
     /// The node's data directory.
     pub state: StateDir,
     pub run_dir: std::path::PathBuf,
@@ -173,7 +175,13 @@ impl ManagerLifecycle {
             "manager supervisor",
             supervisor.run(command_rx, stop.clone()),
         )));
-        Ok(Self { node, phase: phases, commands, stop, supervisor })
+        Ok(Self {
+            node,
+            phase: phases,
+            commands,
+            stop,
+            supervisor,
+        })
     }
 
     /// Subscribes to the manager's state.
@@ -206,7 +214,10 @@ impl ManagerLifecycle {
         command: impl FnOnce(oneshot::Sender<Result<T, DaemonError>>) -> Command,
     ) -> Result<T, DaemonError> {
         let (reply, response) = oneshot::channel();
-        self.commands.send(command(reply)).await.map_err(|_| DaemonError::Busy)?;
+        self.commands
+            .send(command(reply))
+            .await
+            .map_err(|_| DaemonError::Busy)?;
         response.await.map_err(|_| DaemonError::Busy)?
     }
 
@@ -214,7 +225,7 @@ impl ManagerLifecycle {
     /// persisted when this returns.
     pub async fn end(&self) {
         self.stop.cancel();
-        let supervisor = self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let supervisor = self.supervisor.lock().take();
         if let Some(supervisor) = supervisor
             && let Err(error) = supervisor.await
         {

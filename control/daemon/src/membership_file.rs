@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::NodeRoleSpec;
+use mesh_model::assignment::NodeRoleSpec;
 use mesh_rpc::backoff::Backoff;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
@@ -29,7 +29,11 @@ pub struct MembershipFile {
 impl MembershipFile {
     /// Creates a handle for a membership that has already been persisted.
     pub fn new(state: StateDir, membership: Membership) -> Self {
-        Self { state, now: Arc::new(watch::Sender::new(membership)), writing: Arc::new(Mutex::new(true)) }
+        Self {
+            state,
+            now: Arc::new(watch::Sender::new(membership)),
+            writing: Arc::new(Mutex::new(true)),
+        }
     }
 
     /// Returns the current membership.
@@ -66,7 +70,10 @@ impl MembershipFile {
 
     /// Persists the manager addresses whenever they change.
     pub async fn persist_managers(self, managers: watch::Receiver<Vec<SocketAddr>>) {
-        self.persist_updates(managers, |membership, known| membership.managers.clone_from(known)).await;
+        self.persist_updates(managers, |membership, known| {
+            membership.managers.clone_from(known);
+        })
+        .await;
     }
 
     /// Persists the node's desired role and the cluster's version whenever the managers change them.
@@ -110,8 +117,8 @@ impl MembershipFile {
 mod tests {
     use std::fs;
 
-    use mesh_core::id::{ClusterId, NodeId};
-    use mesh_core::spec::Role;
+    use mesh_model::id::{ClusterId, NodeId};
+    use mesh_model::spec::Role;
 
     use super::*;
 
@@ -131,7 +138,7 @@ mod tests {
             leaving: false,
             forcing: false,
             joined_through: crate::state::JoinAddresses::default(),
-            cluster_version: mesh_core::version::VersionRange::SUPPORTED.min,
+            cluster_version: mesh_model::version::VersionRange::SUPPORTED.min,
         }
     }
 
@@ -145,7 +152,10 @@ mod tests {
             watcher.changed().await.unwrap();
             (watcher.borrow().role, state.load().unwrap().unwrap().role)
         });
-        membership_file.change(|membership| membership.role = Role::Manager).await.unwrap();
+        membership_file
+            .change(|membership| membership.role = Role::Manager)
+            .await
+            .unwrap();
         assert_eq!(reader.await.unwrap(), (Role::Manager, Role::Manager));
     }
 
@@ -155,7 +165,10 @@ mod tests {
         let state = StateDir::new(dir.path().to_owned());
         let membership_file = MembershipFile::new(state.clone(), worker());
         membership_file.close().await;
-        membership_file.change(|membership| membership.role = Role::Manager).await.unwrap();
+        membership_file
+            .change(|membership| membership.role = Role::Manager)
+            .await
+            .unwrap();
         assert_eq!((membership_file.now(), state.load().unwrap()), (worker(), None));
     }
 
@@ -169,7 +182,10 @@ mod tests {
         let (managers, known) = watch::channel(Vec::new());
         tokio::spawn(membership_file.clone().follow(updates));
         tokio::spawn(membership_file.clone().persist_managers(known));
-        role_spec.send_replace(Some(NodeRoleSpec { role: Role::Manager, ..NodeRoleSpec::default() }));
+        role_spec.send_replace(Some(NodeRoleSpec {
+            role: Role::Manager,
+            ..NodeRoleSpec::default()
+        }));
         let manager: SocketAddr = ([192, 0, 2, 12], 2377).into();
         managers.send_replace(vec![manager]);
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -178,7 +194,12 @@ mod tests {
         fs::create_dir(&path).unwrap();
         let mut now = membership_file.watch();
         let saved = now.wait_for(|now| now.role == Role::Manager && now.managers == [manager]);
-        drop(timeout(Duration::from_mins(2), saved).await.expect("the write should be retried").unwrap());
+        drop(
+            timeout(Duration::from_mins(2), saved)
+                .await
+                .expect("the write should be retried")
+                .unwrap(),
+        );
     }
 
     #[tokio::test]
@@ -187,7 +208,10 @@ mod tests {
         let path = dir.path().join("file");
         fs::write(&path, "").unwrap();
         let membership_file = MembershipFile::new(StateDir::new(path), worker());
-        membership_file.change(|membership| membership.role = Role::Manager).await.unwrap_err();
+        membership_file
+            .change(|membership| membership.role = Role::Manager)
+            .await
+            .unwrap_err();
         assert_eq!(membership_file.now(), worker());
     }
 }

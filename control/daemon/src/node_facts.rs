@@ -41,7 +41,13 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
 /// value that cannot be read is left unchanged.
 async fn refresh(mut facts: NodeFacts, config: &Config) -> NodeFacts {
     match find_uplinks(&config.uplinks, facts.data_path_addr).await {
-        Ok(Uplinks { names, addresses, ipv6_addresses, path_mtu, left_out }) => {
+        Ok(Uplinks {
+            names,
+            addresses,
+            ipv6_addresses,
+            path_mtu,
+            left_out,
+        }) => {
             config.describer.update(|engine| {
                 engine.published_on = addresses.into_iter().map(IpAddr::V4).collect();
                 engine.ipv6_addresses = ipv6_addresses.into_iter().collect();
@@ -57,7 +63,10 @@ async fn refresh(mut facts: NodeFacts, config: &Config) -> NodeFacts {
             tracing::debug!(%error, "failed to read resolv.conf; keeping the previous resolver configuration");
         }
     }
-    NodeFacts { hostname: hostname(), ..facts }
+    NodeFacts {
+        hostname: hostname(),
+        ..facts
+    }
 }
 
 async fn find_uplinks(named: &[String], data_path_addr: IpAddr) -> Result<Uplinks, NetlinkError> {
@@ -74,8 +83,20 @@ pub async fn follow(
 ) {
     let (addresses, config) = (&addresses, &config);
     let poll = |known| async move {
-        let Membership { data_path_addr, joined_through, .. } = addresses.poll().await;
-        refresh(NodeFacts { data_path_addr, manager_addresses: joined_through.ips(), ..known }, config).await
+        let Membership {
+            data_path_addr,
+            joined_through,
+            ..
+        } = addresses.poll().await;
+        refresh(
+            NodeFacts {
+                data_path_addr,
+                manager_addresses: joined_through.ips(),
+                ..known
+            },
+            config,
+        )
+        .await
     };
     stop.run_until_cancelled(report_changes(facts, agent, poll)).await;
 }
@@ -90,8 +111,20 @@ async fn report_changes<PollFuture: Future<Output = NodeFacts>>(
         let seen = poll(known.clone()).await;
         if seen != known {
             known = seen;
-            let NodeFacts { hostname, path_mtu, uplinks, resolver, .. } = &known;
-            tracing::info!(hostname, path_mtu, ?uplinks, ?resolver, "host configuration changed");
+            let NodeFacts {
+                hostname,
+                path_mtu,
+                uplinks,
+                resolver,
+                ..
+            } = &known;
+            tracing::info!(
+                hostname,
+                path_mtu,
+                ?uplinks,
+                ?resolver,
+                "host configuration changed"
+            );
             // Ignore a send error, which only means that the agent has stopped.
             let _ = agent.send(Event::Node(Box::new(known.clone())));
         }
@@ -102,7 +135,7 @@ async fn report_changes<PollFuture: Future<Output = NodeFacts>>(
 mod tests {
     use std::cell::Cell;
 
-    use mesh_core::id::NodeId;
+    use mesh_model::id::NodeId;
     use tokio::sync::mpsc;
 
     use super::*;
@@ -122,14 +155,21 @@ mod tests {
         let polls = Cell::new(0_u16);
         let poll = |known: NodeFacts| {
             polls.set(polls.get() + 1);
-            std::future::ready(NodeFacts { path_mtu: if polls.get() < 3 { 1500 } else { 1400 }, ..known })
+            std::future::ready(NodeFacts {
+                path_mtu: if polls.get() < 3 { 1500 } else { 1400 },
+                ..known
+            })
         };
         let reporter = report_changes(facts, agent, poll);
         let receiver = async {
-            let Some(Event::Node(changed)) = events.recv().await else { panic!("expected a node event") };
+            let Some(Event::Node(changed)) = events.recv().await else {
+                panic!("expected a node event")
+            };
             assert_eq!(changed.path_mtu, 1400);
             assert!(
-                tokio::time::timeout(5 * POLL_INTERVAL, events.recv()).await.is_err(),
+                tokio::time::timeout(5 * POLL_INTERVAL, events.recv())
+                    .await
+                    .is_err(),
                 "the change was reported twice"
             );
         };

@@ -130,7 +130,10 @@ impl Problem {
                  of Raspberry Pi OS is not"
             }
             Self::Realtime => "boot a kernel without PREEMPT_RT",
-            Self::ProgramRejected { selinux_enforces: true, .. } => {
+            Self::ProgramRejected {
+                selinux_enforces: true,
+                ..
+            } => {
                 "look for a denial by SELinux with `ausearch -m avc -c meshd`, and allow it; if there is none, report \
                  this message with the output of `uname -a`"
             }
@@ -156,17 +159,24 @@ impl Problem {
                  run `setenforce 0`"
             }
             Self::NoTun => "run `modprobe tun`, or pass the device to the container in which meshd runs",
-            Self::PortTaken { holder: PortHolder::Process { name, .. }, .. } if name == "dockerd" => {
-                "leave Docker's swarm with `docker swarm leave`"
-            }
-            Self::PortTaken { port: Port::Management(_), .. } => {
-                "stop that process, or choose another port with --listen-addr"
-            }
-            Self::PortTaken { port: Port::Vxlan(_), .. } => {
+            Self::PortTaken {
+                holder: PortHolder::Process { name, .. },
+                ..
+            } if name == "dockerd" => "leave Docker's swarm with `docker swarm leave`",
+            Self::PortTaken {
+                port: Port::Management(_),
+                ..
+            } => "stop that process, or choose another port with --listen-addr",
+            Self::PortTaken {
+                port: Port::Vxlan(_), ..
+            } => {
                 "stop that process or remove that interface, unless the cluster is created with another \
                  --data-path-port"
             }
-            Self::PortTaken { port: Port::Tunnel(_), .. } => "stop that process, or move it to another port",
+            Self::PortTaken {
+                port: Port::Tunnel(_),
+                ..
+            } => "stop that process, or move it to another port",
             Self::Address(_) => "specify one of the machine's addresses with --advertise-addr",
         }
     }
@@ -175,9 +185,17 @@ impl Problem {
     fn is_failure(&self, needs: &Needs) -> bool {
         match self {
             Self::XdpRejected(_) | Self::NoControllers(_) | Self::Selinux | Self::NoTun => false,
-            Self::PortTaken { port: Port::Management(_), .. } => needs.is_manager,
-            Self::PortTaken { port: Port::Vxlan(_), .. } => needs.data_path_port.is_some(),
-            Self::PortTaken { port: Port::Tunnel(_), .. }
+            Self::PortTaken {
+                port: Port::Management(_),
+                ..
+            } => needs.is_manager,
+            Self::PortTaken {
+                port: Port::Vxlan(_), ..
+            } => needs.data_path_port.is_some(),
+            Self::PortTaken {
+                port: Port::Tunnel(_),
+                ..
+            }
             | Self::NoTcx
             | Self::NoBtf
             | Self::Realtime
@@ -206,7 +224,12 @@ impl From<&Finding> for PreflightFinding {
             _ => None,
         };
         let remedy = problem.remedy().to_owned();
-        Self { is_failure: *is_failure, problem: problem.to_string(), remedy, missing_program }
+        Self {
+            is_failure: *is_failure,
+            problem: problem.to_string(),
+            remedy,
+            missing_program,
+        }
     }
 }
 
@@ -220,7 +243,10 @@ fn findings(facts: Facts, needs: &Needs) -> Vec<Finding> {
             problems.extend(tcx.then_some(Problem::NoTcx));
             problems.extend(btf.then_some(Problem::NoBtf));
         }
-        Kernel::Rejects(error) => problems.push(Problem::ProgramRejected { error, selinux_enforces }),
+        Kernel::Rejects(error) => problems.push(Problem::ProgramRejected {
+            error,
+            selinux_enforces,
+        }),
         Kernel::RejectsXdp(error) => problems.push(Problem::XdpRejected(error)),
     }
     problems.extend(facts.is_realtime.then_some(Problem::Realtime));
@@ -236,8 +262,19 @@ fn findings(facts: Facts, needs: &Needs) -> Vec<Finding> {
     }));
     problems.extend(selinux_enforces.then_some(Problem::Selinux));
     problems.extend(facts.lacks_tun.then_some(Problem::NoTun));
-    problems.extend(facts.taken_ports.into_iter().map(|(port, holder)| Problem::PortTaken { port, holder }));
-    problems.into_iter().map(|problem| Finding { is_failure: problem.is_failure(needs), problem }).collect()
+    problems.extend(
+        facts
+            .taken_ports
+            .into_iter()
+            .map(|(port, holder)| Problem::PortTaken { port, holder }),
+    );
+    problems
+        .into_iter()
+        .map(|problem| Finding {
+            is_failure: problem.is_failure(needs),
+            problem,
+        })
+        .collect()
 }
 
 /// The outcome of a preflight without failures.
@@ -253,13 +290,19 @@ pub async fn check(config: &Config, needs: Needs) -> Result<Passed, DaemonError>
     let config = config.clone();
     let gathered = tokio::task::spawn_blocking(move || gather(&config, &needs)).await;
     let (facts, programs) = gathered.map_err(|error| DaemonError::part("preflight", &error))?;
-    let (failures, warnings): (Vec<_>, Vec<_>) =
-        findings(facts, &needs).into_iter().partition(|finding| finding.is_failure);
+    let (failures, warnings): (Vec<_>, Vec<_>) = findings(facts, &needs)
+        .into_iter()
+        .partition(|finding| finding.is_failure);
     if !failures.is_empty() {
-        return Err(DaemonError::Preflight { failures: failures.iter().map(Into::into).collect() });
+        return Err(DaemonError::Preflight {
+            failures: failures.iter().map(Into::into).collect(),
+        });
     }
     for warning in &warnings {
         tracing::warn!("preflight: {warning}");
     }
-    Ok(Passed { programs, warnings: warnings.iter().map(Finding::to_string).collect() })
+    Ok(Passed {
+        programs,
+        warnings: warnings.iter().map(Finding::to_string).collect(),
+    })
 }

@@ -1,5 +1,5 @@
 //! Rediscovery of the managers' addresses by a node that cannot reach any manager. The node listens on its manager
-//! port. The leader connects to that port and sends the current addresses (see [`mesh_manager::rediscovery`]).
+//! port. The leader connects to that port and sends the current addresses (see [`mesh_manager::jobs::rediscovery`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +65,13 @@ impl RediscoveryListener {
     /// Waits until this node has a Raft ID, which makes it a manager. If the watch channel of `membership_file` closes
     /// first, this function never returns.
     async fn is_manager(&self) {
-        if self.membership_file.watch().wait_for(|now| now.raft_id.is_some()).await.is_err() {
+        if self
+            .membership_file
+            .watch()
+            .wait_for(|now| now.raft_id.is_some())
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -78,12 +84,18 @@ impl RediscoveryListener {
         let service = RediscoveryService::new(membership.cluster, self.managers.clone());
         let routes = Routes::new(service.into_server());
         let managers = self.managers.clone();
-        let is_manager: IsNodeAddress =
-            Arc::new(move |addr| managers.now().iter().any(|manager| manager.ip() == addr.to_canonical()));
+        let is_manager: IsNodeAddress = Arc::new(move |addr| {
+            managers
+                .now()
+                .iter()
+                .any(|manager| manager.ip() == addr.to_canonical())
+        });
         let stop = CancellationToken::new();
         tracing::info!(addr = %membership.listen_addr, "no manager is reachable; waiting for the leader to send the current manager addresses");
         let served = listener::serve(listener, self.tls.server_config()?, is_manager, routes, stop);
-        served.await.map_err(|error| DaemonError::part("rediscovery listener", &error))
+        served
+            .await
+            .map_err(|error| DaemonError::part("rediscovery listener", &error))
     }
 }
 

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use mesh_agent::helpers::encryption;
 use mesh_agent::network::{dns_socket, stop_dns_server};
 use mesh_archive::tree;
-use mesh_core::id::TaskId;
 use mesh_dataplane::{Dataplane, check_kernel};
+use mesh_model::id::TaskId;
 use nix::mount::{MntFlags, umount2};
 
 use crate::active_node::dataplane_config;
@@ -24,8 +24,16 @@ use crate::start::{self, LOCK_FILE, StartError};
 
 /// Names of the entries that meshd creates in the data directory. A name that ends with a dot matches as a prefix. A
 /// reset keeps all other entries, such as the `lab` directory.
-const DATA_ENTRIES: &[&str] =
-    &["backups", "cluster", "cluster.", "docker", "native", "node.json", "node.json.", LOCK_FILE];
+const DATA_ENTRIES: &[&str] = &[
+    "backups",
+    "cluster",
+    "cluster.",
+    "docker",
+    "native",
+    "node.json",
+    "node.json.",
+    LOCK_FILE,
+];
 /// The entries that meshd creates in the run directory. A name that ends with a dot is a prefix.
 const RUN_ENTRIES: &[&str] = &[
     "bpf",
@@ -89,9 +97,14 @@ impl Targets {
     fn find(config: &Config) -> Result<Self, ResetError> {
         let mut transient = own_entries(&config.run_dir, RUN_ENTRIES)?;
         if config.docker_dir != config.run_dir.join("docker") {
-            transient.extend(entries(&config.docker_dir, |name| name.parse::<TaskId>().is_ok())?);
+            transient.extend(entries(&config.docker_dir, |name| {
+                name.parse::<TaskId>().is_ok()
+            })?);
         }
-        Ok(Self { persistent: own_entries(&config.data_dir, DATA_ENTRIES)?, transient })
+        Ok(Self {
+            persistent: own_entries(&config.data_dir, DATA_ENTRIES)?,
+            transient,
+        })
     }
 
     /// Returns all paths. The lock file is last, so that no daemon can start while other state still exists.
@@ -111,11 +124,18 @@ pub fn run(config: &Config, force: bool) -> Result<(), ResetError> {
     if UnixStream::connect(&config.socket).is_ok() {
         return Err(ResetError::Running);
     }
-    let has_lock_file = config.data_dir.join(LOCK_FILE).symlink_metadata().is_ok_and(|file| file.is_file());
-    let _lock = has_lock_file.then(|| start::lock(config)).transpose().map_err(|error| match error {
-        StartError::Running { .. } => ResetError::Running,
-        other => ResetError::Lock(other),
-    })?;
+    let has_lock_file = config
+        .data_dir
+        .join(LOCK_FILE)
+        .symlink_metadata()
+        .is_ok_and(|file| file.is_file());
+    let _lock = has_lock_file
+        .then(|| start::lock(config))
+        .transpose()
+        .map_err(|error| match error {
+            StartError::Running { .. } => ResetError::Running,
+            other => ResetError::Lock(other),
+        })?;
     let targets = Targets::find(config)?;
     if targets.persistent.is_empty() {
         let dir = config.data_dir.display();
@@ -123,7 +143,9 @@ pub fn run(config: &Config, force: bool) -> Result<(), ResetError> {
             "WARNING: {dir} has no state. If meshd used another directory, specify it with --data-dir."
         );
     } else if !has_lock_file {
-        return Err(ResetError::NoLockFile { dir: config.data_dir.clone() });
+        return Err(ResetError::NoLockFile {
+            dir: config.data_dir.clone(),
+        });
     }
     if let Some(point) = mounts_in(&targets.persistent)?.pop() {
         return Err(ResetError::Mounted { point });
@@ -132,7 +154,10 @@ pub fn run(config: &Config, force: bool) -> Result<(), ResetError> {
         confirm(&targets)?;
     }
 
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     let mut failures = Failures::default();
     // Remove symlinks first, because the code that tears down the dataplane and stops the helper processes would follow
     // them.
@@ -156,7 +181,8 @@ struct Failures(Vec<String>);
 impl Failures {
     /// Records the error of a step, if any. `action` completes the phrase "cannot …".
     fn check(&mut self, action: &str, result: Result<(), impl Error>) {
-        self.0.extend(result.err().map(|error| format!("cannot {action}: {error}")));
+        self.0
+            .extend(result.err().map(|error| format!("cannot {action}: {error}")));
     }
 }
 
@@ -180,15 +206,24 @@ fn confirm(targets: &Targets) -> Result<(), ResetError> {
 /// Kills the tasks and the helper processes, and removes the dataplane.
 async fn stop_node(config: &Config, failures: &mut Failures) {
     let has_docker = has_engine(config) || NodeRuntime::used(config).any(|used| used == NodeRuntime::Docker);
-    for runtime in [NodeRuntime::Native].into_iter().chain(has_docker.then_some(NodeRuntime::Docker)) {
+    for runtime in [NodeRuntime::Native]
+        .into_iter()
+        .chain(has_docker.then_some(NodeRuntime::Docker))
+    {
         for error in runtime.config(config).destroy_tasks().await {
-            failures.check(&format!("remove the tasks of the {} runtime", runtime.as_str()), Err(error));
+            failures.check(
+                &format!("remove the tasks of the {} runtime", runtime.as_str()),
+                Err(error),
+            );
         }
     }
     for (name, error) in mesh_agent::network::stop_proxies(&config.run_dir).await {
         failures.check(&format!("stop the {name}"), Err(error));
     }
-    failures.check("stop the DNS server", stop_dns_server(&dns_socket(&config.run_dir)).await);
+    failures.check(
+        "stop the DNS server",
+        stop_dns_server(&dns_socket(&config.run_dir)).await,
+    );
     encryption::clear(&config.run_dir, &config.describer).await;
     // Skip the dataplane on an unsupported kernel, where meshd cannot have set it up.
     if check_kernel().is_ok() {
@@ -206,8 +241,15 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
         let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
         failures.check(&format!("unmount {}", point.display()), umount2(point, flags));
     }
-    if config.socket.symlink_metadata().is_ok_and(|file| file.file_type().is_socket()) {
-        failures.check(&format!("remove {}", config.socket.display()), fs::remove_file(&config.socket));
+    if config
+        .socket
+        .symlink_metadata()
+        .is_ok_and(|file| file.file_type().is_socket())
+    {
+        failures.check(
+            &format!("remove {}", config.socket.display()),
+            fs::remove_file(&config.socket),
+        );
     }
     for path in targets.all() {
         // Keep the lock file if a step has failed, because the next reset needs it to recognise the data directory.
@@ -229,7 +271,10 @@ fn remove_files(config: &Config, failures: &mut Failures) -> Result<(), ResetErr
 /// Returns whether `dir` seems to contain another program's files under names that meshd uses. A directory is assumed
 /// to belong to another program if it has no meshd lock file and its mode is not 0700.
 pub(crate) fn has_foreign_entries(dir: &Path) -> bool {
-    let is_foreign = matches!(own_entries(dir, DATA_ENTRIES), Err(ResetError::ForeignDirectory { .. }));
+    let is_foreign = matches!(
+        own_entries(dir, DATA_ENTRIES),
+        Err(ResetError::ForeignDirectory { .. })
+    );
     is_foreign && !dir.join(LOCK_FILE).exists()
 }
 
@@ -238,7 +283,13 @@ pub(crate) fn has_foreign_entries(dir: &Path) -> bool {
 /// `/var/lib/docker`.
 fn own_entries(dir: &Path, names: &[&str]) -> Result<Vec<PathBuf>, ResetError> {
     let found = entries(dir, |name| {
-        names.iter().any(|own| if own.ends_with('.') { name.starts_with(own) } else { name == *own })
+        names.iter().any(|own| {
+            if own.ends_with('.') {
+                name.starts_with(own)
+            } else {
+                name == *own
+            }
+        })
     })?;
     if !found.is_empty() && fs::metadata(dir)?.mode() & 0o777 != 0o700 {
         return Err(ResetError::ForeignDirectory { dir: dir.to_owned() });
@@ -249,13 +300,23 @@ fn own_entries(dir: &Path, names: &[&str]) -> Result<Vec<PathBuf>, ResetError> {
 /// Returns the sorted paths of the entries of `dir` whose names satisfy `is_wanted`. The path `dir` is canonicalized
 /// first. Returns an empty list if the directory does not exist.
 fn entries(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, ResetError> {
-    let listed = dir.canonicalize().and_then(fs::read_dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let listed = dir
+        .canonicalize()
+        .and_then(fs::read_dir)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let listed = match listed {
         Ok(listed) => listed,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        Err(source) => return Err(ResetError::Read { path: dir.to_owned(), source }),
+        Err(source) => {
+            return Err(ResetError::Read {
+                path: dir.to_owned(),
+                source,
+            });
+        }
     };
-    let wanted = listed.iter().filter(|entry| is_wanted(&entry.file_name().to_string_lossy()));
+    let wanted = listed
+        .iter()
+        .filter(|entry| is_wanted(&entry.file_name().to_string_lossy()));
     let mut paths: Vec<_> = wanted.map(fs::DirEntry::path).collect();
     paths.sort();
     Ok(paths)
@@ -282,7 +343,10 @@ mod tests {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         set_mode(0o755);
-        assert!(matches!(own_entries(dir.path(), DATA_ENTRIES), Err(ResetError::ForeignDirectory { .. })));
+        assert!(matches!(
+            own_entries(dir.path(), DATA_ENTRIES),
+            Err(ResetError::ForeignDirectory { .. })
+        ));
         assert!(has_foreign_entries(dir.path()));
         set_mode(0o700);
         assert!(!has_foreign_entries(dir.path()));

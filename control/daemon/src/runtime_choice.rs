@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_agent::host::node_description::Describer;
 use mesh_api_server::backend::RuntimeChoice;
-use mesh_core::runtime_support::RuntimeSupport;
+use mesh_model::runtime_support::RuntimeSupport;
 use mesh_process::essential;
 use mesh_runtime::RuntimeConfig;
 use mesh_runtime::docker::DockerConfig;
@@ -122,10 +122,16 @@ pub async fn follow(
     if config.runtime == RuntimeChoice::Auto || wanted == present {
         return Ok(membership);
     }
-    let runtime =
-        present.config(config).open().await.map_err(|error| DaemonError::part("runtime", &error))?;
+    let runtime = present
+        .config(config)
+        .open()
+        .await
+        .map_err(|error| DaemonError::part("runtime", &error))?;
     let found = runtime.list().await;
-    if found.iter().any(|task| !matches!(task.state, RunState::Exited { .. })) {
+    if found
+        .iter()
+        .any(|task| !matches!(task.state, RunState::Exited { .. }))
+    {
         tracing::warn!(
             "ignoring --runtime {wanted_name}: the node still has tasks in the {} runtime; drain the node \
              and restart meshd",
@@ -141,7 +147,10 @@ pub async fn follow(
         }
     }
     tracing::info!("switched to the {wanted_name} runtime");
-    let membership = Membership { runtime: wanted, ..membership };
+    let membership = Membership {
+        runtime: wanted,
+        ..membership
+    };
     state.save(&membership)?;
     Ok(membership)
 }
@@ -196,8 +205,11 @@ mod tests {
         let socket = dir.path().join("docker.sock");
         let select = |setting: &str, requested: Option<&str>| {
             let host = format!("unix://{}", socket.display());
-            let settings =
-                Settings { runtime: Some(setting.into()), docker_host: Some(host), ..Settings::default() };
+            let settings = Settings {
+                runtime: Some(setting.into()),
+                docker_host: Some(host),
+                ..Settings::default()
+            };
             let requested = requested.map(|requested| requested.parse().unwrap());
             NodeRuntime::select(requested, &Config::new(settings).unwrap())
         };
@@ -212,8 +224,16 @@ mod tests {
 
     #[test]
     fn docker_host_must_be_unix_url_with_absolute_path() {
-        assert_eq!(parse_docker_host("unix:///run/docker.sock"), Ok("/run/docker.sock".into()));
-        for host in ["tcp://192.0.2.1:2375", "unix://docker.sock", "/run/docker.sock", ""] {
+        assert_eq!(
+            parse_docker_host("unix:///run/docker.sock"),
+            Ok("/run/docker.sock".into())
+        );
+        for host in [
+            "tcp://192.0.2.1:2375",
+            "unix://docker.sock",
+            "/run/docker.sock",
+            "",
+        ] {
             assert!(parse_docker_host(host).is_err(), "{host}");
         }
     }

@@ -109,10 +109,15 @@ pub fn run(config: &Config) -> Result<(), StartError> {
         return Err(StartError::NotRoot);
     }
     if crate::reset::has_foreign_entries(&config.data_dir) {
-        return Err(StartError::ForeignDataDir { path: config.data_dir.clone() });
+        return Err(StartError::ForeignDataDir {
+            path: config.data_dir.clone(),
+        });
     }
     let state = StateDir::new(config.data_dir.clone());
-    state.check_version().and_then(|()| state.create()).map_err(DaemonError::from)?;
+    state
+        .check_version()
+        .and_then(|()| state.create())
+        .map_err(DaemonError::from)?;
     create_run_dir(config)?;
     let lock = lock(config)?;
     mesh_identity::tls::install_crypto_provider();
@@ -154,8 +159,10 @@ pub fn stop_tasks(config: &Config) -> Result<(), StartError> {
 
 /// Runs `work` on a new Tokio runtime, and then drops the runtime's remaining tasks.
 fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
-    let runtime =
-        Builder::new_multi_thread().on_thread_start(priority::reset_current_thread).enable_all().build()?;
+    let runtime = Builder::new_multi_thread()
+        .on_thread_start(priority::reset_current_thread)
+        .enable_all()
+        .build()?;
     essential::enforce(true);
     let result = runtime.block_on(work);
     essential::enforce(false);
@@ -166,8 +173,14 @@ fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
 /// Waits until the kernel's random number generator is initialised, which makes `/dev/random` readable (random(4)).
 /// Logs a warning if it has to wait. Without this check, meshd would block silently when it generates a key or an ID.
 fn wait_for_entropy() -> io::Result<()> {
-    let Ok(mut random) = File::open("/dev/random") else { return Ok(()) };
-    if poll(&mut [PollFd::new(random.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO)? == 0 {
+    let Ok(mut random) = File::open("/dev/random") else {
+        return Ok(());
+    };
+    if poll(
+        &mut [PollFd::new(random.as_fd(), PollFlags::POLLIN)],
+        PollTimeout::ZERO,
+    )? == 0
+    {
         tracing::warn!(
             "waiting for entropy: the kernel's random number generator is not initialised; if this host is a virtual \
              machine, add a virtio-rng device"
@@ -191,14 +204,20 @@ fn raise_open_files() -> nix::Result<()> {
 fn create_run_dir(config: &Config) -> Result<(), StartError> {
     let closed = create_private_dir(&config.run_dir)
         .and_then(|()| fs::set_permissions(&config.run_dir, fs::Permissions::from_mode(0o700)));
-    closed.map_err(|source| StartError::RunDir { path: config.run_dir.clone(), source })
+    closed.map_err(|source| StartError::RunDir {
+        path: config.run_dir.clone(),
+        source,
+    })
 }
 
 /// Takes an exclusive lock on the data directory. Fails if another daemon holds the lock. The kernel releases the lock
 /// when the process exits.
 pub(crate) fn lock(config: &Config) -> Result<Flock<File>, StartError> {
     let path = config.data_dir.join(LOCK_FILE);
-    let failed = |source| StartError::Lock { path: path.clone(), source };
+    let failed = |source| StartError::Lock {
+        path: path.clone(),
+        source,
+    };
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -207,22 +226,35 @@ pub(crate) fn lock(config: &Config) -> Result<Flock<File>, StartError> {
         .open(&path)
         .map_err(failed)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-        Errno::EWOULDBLOCK => StartError::Running { data_dir: config.data_dir.clone() },
-        errno => StartError::Lock { path: path.clone(), source: errno.into() },
+        Errno::EWOULDBLOCK => StartError::Running {
+            data_dir: config.data_dir.clone(),
+        },
+        errno => StartError::Lock {
+            path: path.clone(),
+            source: errno.into(),
+        },
     })
 }
 
 async fn bind(config: &Config) -> Result<Listeners, StartError> {
     let tls = match config.tls_addr {
         Some(addr) => {
-            let socket =
-                TcpListener::bind(addr).await.map_err(|source| StartError::TlsAddr { addr, source })?;
-            Some(TlsListener { socket, names: config.tls_names.clone() })
+            let socket = TcpListener::bind(addr)
+                .await
+                .map_err(|source| StartError::TlsAddr { addr, source })?;
+            Some(TlsListener {
+                socket,
+                names: config.tls_names.clone(),
+            })
         }
         None => None,
     };
     let api = socket::bind(&config.socket).await?;
-    Ok(Listeners { api, discovery: socket::bind_discovery(&config.run_dir)?, tls })
+    Ok(Listeners {
+        api,
+        discovery: socket::bind_discovery(&config.run_dir)?,
+        tls,
+    })
 }
 
 async fn serve(config: Config) -> Result<Stop, StartError> {
@@ -243,7 +275,11 @@ async fn serve(config: Config) -> Result<Stop, StartError> {
         mesh_api_server::serve(backend.clone(), remote, listeners, stop.clone().cancelled_owned()),
     );
     if let Some(addr) = metrics_addr {
-        essential::spawn_until("metrics server", stopped, metrics::serve(backend, addr, stop.clone()));
+        essential::spawn_until(
+            "metrics server",
+            stopped,
+            metrics::serve(backend, addr, stop.clone()),
+        );
     }
     tracing::info!(socket = %socket.display(), "meshd is ready");
     notify(&NotifyState::Ready);

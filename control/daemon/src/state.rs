@@ -9,10 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
-use mesh_core::version::{ClusterVersion, FIRST_VERSION, VersionRange};
 use mesh_identity::files::{FileError, create_private_dir, write_private};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
+use mesh_model::version::{ClusterVersion, FIRST_VERSION, VersionRange};
 use mesh_process::quarantine::move_aside;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -89,7 +89,13 @@ impl Membership {
     }
 
     pub fn set_addresses(&mut self, addresses: Addresses) {
-        let Addresses { listen, advertise, advertise_port, data_path, origins } = addresses;
+        let Addresses {
+            listen,
+            advertise,
+            advertise_port,
+            data_path,
+            origins,
+        } = addresses;
         (self.listen_addr, self.data_path_addr) = (listen, data_path);
         (self.advertise_addr, self.advertise_port) = (advertise, advertise_port);
         self.address_origins = origins;
@@ -112,9 +118,13 @@ impl JoinAddresses {
 
     /// Keeps those of `remotes` that are not `advertised`. The leader keeps the advertised addresses up to date.
     pub fn new(remotes: &[String], advertised: &[SocketAddr]) -> Self {
-        let others =
-            remotes.iter().filter(|remote| !remote.parse().is_ok_and(|addr| advertised.contains(&addr)));
-        Self { remotes: others.take(Self::MAX).cloned().collect(), resolved: Vec::new() }
+        let others = remotes
+            .iter()
+            .filter(|remote| !remote.parse().is_ok_and(|addr| advertised.contains(&addr)));
+        Self {
+            remotes: others.take(Self::MAX).cloned().collect(),
+            resolved: Vec::new(),
+        }
     }
 
     /// Returns the value of [`mesh_agent::network::facts::NodeFacts::manager_addresses`].
@@ -125,7 +135,7 @@ impl JoinAddresses {
 
 /// Serializes a role with the name that the API uses.
 mod role_name {
-    use mesh_core::spec::Role;
+    use mesh_model::spec::Role;
     use serde::{Deserialize, Deserializer, Serializer};
 
     // Allow the lint, because Serde's `with` attribute requires this function to take a reference.
@@ -240,13 +250,21 @@ impl StateDir {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(FileError::Corrupt { path, reason: error.to_string() });
+                return Err(FileError::Corrupt {
+                    path,
+                    reason: error.to_string(),
+                });
             }
             Err(source) => return Err(FileError::Access { path, source }),
         };
-        let corrupt =
-            |reason: &dyn Display| FileError::Corrupt { path: path.clone(), reason: reason.to_string() };
-        let incompatible = |reason: String| FileError::Incompatible { path: path.clone(), reason };
+        let corrupt = |reason: &dyn Display| FileError::Corrupt {
+            path: path.clone(),
+            reason: reason.to_string(),
+        };
+        let incompatible = |reason: String| FileError::Incompatible {
+            path: path.clone(),
+            reason,
+        };
         let file: StateFile = serde_json::from_str(&text).map_err(|error| corrupt(&error))?;
         match file.format {
             FORMAT_VERSION if checksum(&file.membership) == file.sha256 => {}
@@ -258,16 +276,21 @@ impl StateDir {
         if cluster_version < FIRST_VERSION {
             return Err(incompatible(OBSOLETE.to_owned()));
         }
-        VersionRange::SUPPORTED.check(cluster_version).map_err(|error| incompatible(error.to_string()))?;
-        serde_json::from_str(text).map(Some).map_err(|error| corrupt(&error))
+        VersionRange::SUPPORTED
+            .check(cluster_version)
+            .map_err(|error| incompatible(error.to_string()))?;
+        serde_json::from_str(text)
+            .map(Some)
+            .map_err(|error| corrupt(&error))
     }
 
     /// Persists the membership, which makes the node a cluster member across restarts. Fails if the file cannot be
     /// written.
     pub fn save(&self, membership: &Membership) -> Result<(), FileError> {
         let path = self.membership_file();
-        let written =
-            serde_json::to_string_pretty(membership).and_then(RawValue::from_string).and_then(|membership| {
+        let written = serde_json::to_string_pretty(membership)
+            .and_then(RawValue::from_string)
+            .and_then(|membership| {
                 serde_json::to_vec_pretty(&StateFile {
                     format: FORMAT_VERSION,
                     sha256: checksum(&membership),
@@ -301,8 +324,10 @@ impl StateDir {
     /// Moves the cluster directory aside when the node's membership file is missing. The directory is renamed instead
     /// of deleted, because it may hold the only copy of the cluster's state.
     pub fn move_cluster_aside(&self) -> Result<(), FileError> {
-        let (path, problem) =
-            (self.cluster(), "node.json is missing, so this node is no longer in a cluster");
+        let (path, problem) = (
+            self.cluster(),
+            "node.json is missing, so this node is no longer in a cluster",
+        );
         move_aside(&path, &problem).map_err(|source| FileError::Access { path, source })
     }
 
@@ -315,7 +340,10 @@ impl StateDir {
     pub fn create(&self) -> Result<(), FileError> {
         let closed = || fs::set_permissions(&self.root, fs::Permissions::from_mode(0o700));
         let made = create_private_dir(&self.root).and_then(|()| closed());
-        made.map_err(|source| FileError::Access { path: self.root.clone(), source })
+        made.map_err(|source| FileError::Access {
+            path: self.root.clone(),
+            source,
+        })
     }
 }
 
@@ -371,10 +399,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path().to_owned());
         let load = |cluster_version: ClusterVersion| {
-            let mut newer = serde_json::to_value(Membership { cluster_version, ..membership() }).unwrap();
+            let mut newer = serde_json::to_value(Membership {
+                cluster_version,
+                ..membership()
+            })
+            .unwrap();
             newer["added_later"] = true.into();
             let membership = serde_json::value::to_raw_value(&newer).unwrap();
-            let file = StateFile { format: FORMAT_VERSION, sha256: checksum(&membership), membership };
+            let file = StateFile {
+                format: FORMAT_VERSION,
+                sha256: checksum(&membership),
+                membership,
+            };
             fs::write(state.membership_file(), serde_json::to_vec(&file).unwrap()).unwrap();
             state.load()
         };
@@ -392,9 +428,18 @@ mod tests {
             state.check_version().unwrap();
             state.save(&membership()).unwrap();
             state.check_version().unwrap();
-            let is_refused =
-                || state.check_version().is_err_and(|error| error.to_string().ends_with(OBSOLETE));
-            state.save(&Membership { cluster_version, role, ..membership() }).unwrap();
+            let is_refused = || {
+                state
+                    .check_version()
+                    .is_err_and(|error| error.to_string().ends_with(OBSOLETE))
+            };
+            state
+                .save(&Membership {
+                    cluster_version,
+                    role,
+                    ..membership()
+                })
+                .unwrap();
             assert!(is_refused());
             fs::write(state.membership_file(), "corrupt").unwrap();
             assert!(is_refused());
@@ -411,7 +456,14 @@ mod tests {
         let good = fs::read_to_string(state.membership_file()).unwrap();
         let cut = &good[..good.len() / 2];
         let newer = good.replace("\"format\": 2", "\"format\": 9");
-        for bytes in ["", "{}", "\u{0}\u{0}", cut, newer.as_str(), &good.replace("manager\"", "boss\"")] {
+        for bytes in [
+            "",
+            "{}",
+            "\u{0}\u{0}",
+            cut,
+            newer.as_str(),
+            &good.replace("manager\"", "boss\""),
+        ] {
             fs::write(state.membership_file(), bytes).unwrap();
             let error = state.load().unwrap_err();
             assert!(matches!(error, FileError::Corrupt { .. }), "{error}");
@@ -428,11 +480,15 @@ mod tests {
         let state = StateDir::new(dir.path().to_owned());
         state.save(&membership()).unwrap();
         let good = fs::read(state.membership_file()).unwrap();
-        let file = fs::File::options().write(true).open(state.membership_file()).unwrap();
+        let file = fs::File::options()
+            .write(true)
+            .open(state.membership_file())
+            .unwrap();
         let mut refused = 0;
         for bit in 0..good.len() * 8 {
             let at = u64::try_from(bit / 8).unwrap();
-            file.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at).unwrap();
+            file.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at)
+                .unwrap();
             match state.load() {
                 Ok(found) => assert_eq!(found, Some(membership()), "bit {bit}"),
                 Err(FileError::Corrupt { .. }) => refused += 1,

@@ -7,9 +7,9 @@
 use std::fmt::Display;
 
 use mesh_agent::host::node_description::hostname;
-use mesh_core::spec::Role;
 use mesh_identity::IdentityError;
 use mesh_identity::files::FileError;
+use mesh_model::spec::Role;
 
 use crate::error::DaemonError;
 use crate::keys::{Keys, Stored};
@@ -24,16 +24,24 @@ pub fn load_membership(state: &StateDir) -> Result<Option<Membership>, DaemonErr
         Err(error @ FileError::Corrupt { .. }) => Err(error),
         Err(error) => return Err(error.into()),
     };
-    let repaired = repair(loaded, state.load_copy().ok().flatten(), |membership| state.save(membership));
-    repaired.map(Some).map_err(|error| unusable_identity(state, None, &error))
+    let repaired = repair(loaded, state.load_copy().ok().flatten(), |membership| {
+        state.save(membership)
+    });
+    repaired
+        .map(Some)
+        .map_err(|error| unusable_identity(state, None, &error))
 }
 
 /// Returns the keys of a cluster member, after checking that its trusted roots can be loaded. Fails if the keys or both
 /// copies of the roots are unusable.
 pub fn load_keys(state: &StateDir, membership: &Membership) -> Result<Stored, DaemonError> {
     let files = state.identity();
-    let trust = repair(files.load_trust(), files.load_trust_copy().ok(), |trust| files.save_trust(trust));
-    trust.and_then(|_| Keys::load(files)).map_err(|error| key_error(state, membership, error))
+    let trust = repair(files.load_trust(), files.load_trust_copy().ok(), |trust| {
+        files.save_trust(trust)
+    });
+    trust
+        .and_then(|_| Keys::load(files))
+        .map_err(|error| key_error(state, membership, error))
 }
 
 /// Returns the value of a file that is stored twice, and calls `save` to rewrite both copies if they differ. The `copy`
@@ -93,7 +101,10 @@ fn unusable_identity(
         reset = reset_advice(state),
         role = role.unwrap_or(Role::Worker).as_str(),
     );
-    DaemonError::CorruptState { problem: problem.to_string(), advice }
+    DaemonError::CorruptState {
+        problem: problem.to_string(),
+        advice,
+    }
 }
 
 /// Returns the message for a manager whose Raft state is corrupt and cannot be copied from other managers yet.

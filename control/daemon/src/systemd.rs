@@ -47,7 +47,10 @@ pub(crate) fn watchdog_timeout() -> Option<Duration> {
 pub(crate) fn notify(state: &NotifyState<'_>) {
     let Some(socket) = SOCKET.get() else { return };
     let name = socket.as_bytes().strip_prefix(b"@");
-    let address = name.map_or_else(|| SocketAddr::from_pathname(socket), SocketAddr::from_abstract_name);
+    let address = name.map_or_else(
+        || SocketAddr::from_pathname(socket),
+        SocketAddr::from_abstract_name,
+    );
     let send = |address| UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address);
     if let Err(error) = address.and_then(send) {
         tracing::debug!(%error, "failed to notify systemd");
@@ -60,8 +63,14 @@ pub(crate) async fn is_host_shutting_down() -> bool {
     if SOCKET.get().is_none() {
         return false;
     }
-    let query = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    match timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    let query = Command::new("systemctl")
+        .arg("is-system-running")
+        .kill_on_drop(true)
+        .output();
+    match timeout(QUERY_TIMEOUT, query)
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+    {
         Ok(output) => output.stdout.trim_ascii() == b"stopping",
         Err(error) => {
             tracing::warn!(%error, "cannot run `systemctl is-system-running`; assuming that the host keeps running");

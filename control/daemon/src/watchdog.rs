@@ -5,10 +5,11 @@
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use mesh_process::essential;
 use mesh_rpc::priority;
+use procfs::process::Process;
 use sd_notify::NotifyState;
 
 use crate::daemon::Daemon;
@@ -21,7 +22,9 @@ const CHECKS_PER_TIMEOUT: u32 = 12;
 ///
 /// The thread runs until the process exits, because stopping the tasks can take longer than the watchdog's timeout.
 pub fn start(daemon: &Daemon) -> io::Result<()> {
-    let Some(timeout) = systemd::watchdog_timeout() else { return Ok(()) };
+    let Some(timeout) = systemd::watchdog_timeout() else {
+        return Ok(());
+    };
     let (daemon, interval) = (daemon.clone(), timeout / CHECKS_PER_TIMEOUT);
     let runtime = priority::normal();
     let work = move || {
@@ -40,7 +43,10 @@ pub fn start(daemon: &Daemon) -> io::Result<()> {
             thread::sleep(interval);
         }
     };
-    thread::Builder::new().name("watchdog".to_owned()).spawn(work).map(drop)
+    thread::Builder::new()
+        .name("watchdog".to_owned())
+        .spawn(work)
+        .map(drop)
 }
 
 /// Waits until the sender of `finished` is gone, and then calls `feed`. Meanwhile calls `feed` after each `interval`
@@ -62,9 +68,12 @@ fn feed_when_finished(
 /// Returns whether a thread of this process is in an uninterruptible sleep (state `D` in `proc_pid_stat(5)`). Such a
 /// thread usually waits for a disk, and can hold up an event loop. A new process would wait for the same disk.
 fn is_blocked_in_kernel() -> bool {
-    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let mut stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
-    stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('D')))
+    let Ok(threads) = Process::myself().and_then(|process| process.tasks()) else {
+        return false;
+    };
+    threads
+        .flatten()
+        .any(|thread| thread.stat().is_ok_and(|stat| stat.state == 'D'))
 }
 
 #[cfg(test)]
@@ -85,7 +94,9 @@ mod tests {
                 }
                 is_blocked
             };
-            feed_when_finished(&finished, Duration::from_millis(1), is_excused, || fed.set(fed.get() + 1));
+            feed_when_finished(&finished, Duration::from_millis(1), is_excused, || {
+                fed.set(fed.get() + 1);
+            });
             assert_eq!(fed.get(), expected);
         }
     }

@@ -11,15 +11,17 @@ use mesh_agent::agent;
 use mesh_agent::handle::{AgentHandle, Event, channel};
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::tasks::image_fetcher::ImageFetcher;
-use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate};
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};
-use mesh_core::spec::{ContainerOptions, HealthConfig, HealthTest, Resources};
+use mesh_model::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate};
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};
+use mesh_model::spec::{ContainerOptions, HealthConfig, HealthTest, Resources};
 use mesh_runtime::Runtime;
 use mesh_runtime::health::HealthCheck;
+use mesh_runtime::health::health_tracker::HealthTracker;
 use mesh_runtime::health::log::HealthLog;
 use mesh_runtime::health::prober::Prober;
 use mesh_runtime::images::ImageError;
+use mesh_runtime::starvation::Starvation;
 use mesh_runtime::task::TaskLaunch;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -51,10 +53,23 @@ impl Agent {
         let file = SavedStateFile::new(dir.path().join("view"));
         let (handle, inbox) = channel();
         let stop = CancellationToken::new();
-        agent::start(facts, Arc::new(runtime.clone()), images, network.clone(), file, inbox, stop.clone())
-            .await
-            .unwrap();
-        Self { handle, network, _stop: stop.drop_guard(), dir }
+        agent::start(
+            facts,
+            Arc::new(runtime.clone()),
+            images,
+            network.clone(),
+            file,
+            inbox,
+            stop.clone(),
+        )
+        .await
+        .unwrap();
+        Self {
+            handle,
+            network,
+            _stop: stop.drop_guard(),
+            dir,
+        }
     }
 
     /// Sends a full assignment set that contains only `task`.
@@ -66,7 +81,10 @@ impl Agent {
     }
 
     fn assign_set(&self, set: AssignmentSet) {
-        let update = AssignmentUpdate::Full { version: 1, set: Box::new(set) };
+        let update = AssignmentUpdate::Full {
+            version: 1,
+            set: Box::new(set),
+        };
         self.handle.events.send(Event::Update(update)).unwrap();
     }
 
@@ -83,16 +101,24 @@ impl Agent {
     async fn reported<T>(&self, task: TaskId, select: impl Fn(&TaskStatus) -> Option<T>) -> T {
         let reported = async {
             loop {
-                let report = self.handle.outbox.report().map(|(_, statuses)| statuses).unwrap_or_default();
-                let found =
-                    report.iter().find_map(|(id, status)| (*id == task).then(|| select(status)).flatten());
+                let report = self
+                    .handle
+                    .outbox
+                    .report()
+                    .map(|(_, statuses)| statuses)
+                    .unwrap_or_default();
+                let found = report
+                    .iter()
+                    .find_map(|(id, status)| (*id == task).then(|| select(status)).flatten());
                 match found {
                     Some(found) => return found,
                     None => self.handle.outbox.changed().await,
                 }
             }
         };
-        tokio::time::timeout(Duration::from_mins(2), reported).await.expect("expected a task report")
+        tokio::time::timeout(Duration::from_mins(2), reported)
+            .await
+            .expect("expected a task report")
     }
 
     /// Returns the digest of the agent's assignments, after the agent has processed all earlier events.
@@ -105,14 +131,22 @@ impl Agent {
     /// Sends an empty assignment set.
     fn assign_nothing(&self) {
         let set = Box::new(AssignmentSet::default());
-        self.handle.events.send(Event::Update(AssignmentUpdate::Full { version: 1, set })).unwrap();
+        self.handle
+            .events
+            .send(Event::Update(AssignmentUpdate::Full { version: 1, set }))
+            .unwrap();
     }
 
     /// Waits until the agent has no tasks left.
     async fn wait_until_empty(&self) {
         let mut state = self.handle.state.clone();
         let rid = state.wait_for(|state| state.present == 0 && state.running == 0);
-        drop(tokio::time::timeout(crate::common::TEST_TIMEOUT, rid).await.unwrap().unwrap());
+        drop(
+            tokio::time::timeout(crate::common::TEST_TIMEOUT, rid)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
 }
 
@@ -124,7 +158,11 @@ impl Drop for HungDisk {
         // Rename the FIFO before unblocking the writer, because the writer then fails and deletes the original path.
         let moved = self.0.with_extension("fifo");
         std::fs::rename(&self.0, &moved).unwrap();
-        File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(moved).unwrap();
+        File::options()
+            .read(true)
+            .custom_flags(nix::libc::O_NONBLOCK)
+            .open(moved)
+            .unwrap();
     }
 }
 
@@ -168,9 +206,10 @@ async fn with_task(runs: bool) -> (FakeRuntime, TaskId) {
 
 #[tokio::test]
 async fn leftover_task_is_removed_only_after_first_assignments_arrive() {
-    for (runs, log) in
-        [(true, ["prepare", "start", "stop", "remove"].as_slice()), (false, ["prepare", "remove"].as_slice())]
-    {
+    for (runs, log) in [
+        (true, ["prepare", "start", "stop", "remove"].as_slice()),
+        (false, ["prepare", "remove"].as_slice()),
+    ] {
         let (runtime, id) = with_task(runs).await;
         let agent = Agent::start(&runtime).await;
         assert_eq!(agent.assignment_digest().await, None);
@@ -225,15 +264,27 @@ async fn task_start_is_retried_when_node_has_no_file_descriptors() {
     runtime.set_fault(Some(Fault::NoDescriptors));
     let agent = Agent::start(&runtime).await;
     agent.assign(&task);
-    let error =
-        agent.reported(task.id, |status| Some(status.err.clone()).filter(|err| !err.is_empty())).await;
+    let error = agent
+        .reported(task.id, |status| {
+            Some(status.err.clone()).filter(|err| !err.is_empty())
+        })
+        .await;
     assert!(
         error.contains("this node cannot start the task right now") && error.contains("/dev/urandom"),
         "{error}"
     );
-    let end = agent.reported(task.id, |status| status.state.is_final().then(|| status.clone())).await;
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then(|| status.clone()))
+        .await;
     assert_eq!(end.state, TaskState::Shutdown, "{end:?}");
-    assert!(runtime.log(task.id).iter().filter(|what| **what == "prepare").count() > 3);
+    assert!(
+        runtime
+            .log(task.id)
+            .iter()
+            .filter(|what| **what == "prepare")
+            .count()
+            > 3
+    );
 
     // Simulate a node that temporarily runs out of file descriptors. The shortage ends while the agent is still
     // retrying, so the task must start.
@@ -243,7 +294,11 @@ async fn task_start_is_retried_when_node_has_no_file_descriptors() {
     agent.assign(&task);
     runtime.wait_for(task.id, "prepare").await;
     runtime.set_fault(None);
-    agent.reported(task.id, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(task.id, |status| {
+            (status.state == TaskState::Running).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,30 +306,54 @@ async fn task_is_drained_and_stopped_when_node_runs_out_of_file_descriptors() {
     let (runtime, mut task) = (FakeRuntime::default(), assigned_task());
     let agent = Agent::start(&runtime).await;
     agent.assign(&task);
-    agent.reported(task.id, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(task.id, |status| {
+            (status.state == TaskState::Running).then_some(())
+        })
+        .await;
     runtime.set_fault(Some(Fault::NoDescriptors));
     let (begin, drain) = (Instant::now(), Duration::from_secs(10));
     task.desired_state = TaskState::Shutdown;
-    task.departure = Some(TaskDeparture { drain, deregistered: true });
+    task.departure = Some(TaskDeparture {
+        drain,
+        deregistered: true,
+    });
     agent.assign(&task);
     runtime.wait_for(task.id, "stop").await;
-    assert!(begin.elapsed() > drain / 2, "the task must drain when its connections cannot be counted");
+    assert!(
+        begin.elapsed() > drain / 2,
+        "the task must drain when its connections cannot be counted"
+    );
     runtime.set_fault(None);
-    let end = agent.reported(task.id, |status| status.state.is_final().then_some(status.state)).await;
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then_some(status.state))
+        .await;
     assert_eq!(end, TaskState::Shutdown);
     runtime.wait_for(task.id, "remove").await;
-    assert_eq!(runtime.log(task.id), ["prepare", "start", "stop", "stop", "remove"]);
+    assert_eq!(
+        runtime.log(task.id),
+        ["prepare", "start", "stop", "stop", "remove"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn task_is_not_marked_failed_if_disk_is_full_or_download_is_interrupted() {
     let (runtime, task) = (FakeRuntime::default(), assigned_task());
     runtime.set_fault(Some(Fault::NoImage));
-    let no_space = || ImageError::Full { path: PathBuf::from("/images"), free_mb: 1, reserve_mb: 1 };
-    let full = FakeImages { runtime: runtime.clone(), rejection: Some(no_space) };
+    let no_space = || ImageError::Full {
+        path: PathBuf::from("/images"),
+        free_mb: 1,
+        reserve_mb: 1,
+    };
+    let full = FakeImages {
+        runtime: runtime.clone(),
+        rejection: Some(no_space),
+    };
     let agent = Agent::start_with(&runtime, Some(full.fetched_from(FakeManager::default()).await)).await;
     agent.assign(&task);
-    let end = agent.reported(task.id, |status| status.state.is_final().then(|| status.clone())).await;
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then(|| status.clone()))
+        .await;
     assert_eq!(end.state, TaskState::Shutdown, "{end:?}");
     assert!(end.err.contains("no space left for the image"), "{end:?}");
 
@@ -282,30 +361,53 @@ async fn task_is_not_marked_failed_if_disk_is_full_or_download_is_interrupted() 
     // again later and then start the task.
     let runtime = FakeRuntime::default();
     runtime.set_fault(Some(Fault::NoImage));
-    let images = FakeImages { runtime: runtime.clone(), rejection: None };
-    let agent =
-        Agent::start_with(&runtime, Some(images.fetched_from(FakeManager::with_interruptions(3)).await))
-            .await;
+    let images = FakeImages {
+        runtime: runtime.clone(),
+        rejection: None,
+    };
+    let agent = Agent::start_with(
+        &runtime,
+        Some(images.fetched_from(FakeManager::with_interruptions(3)).await),
+    )
+    .await;
     agent.assign(&task);
-    let error =
-        agent.reported(task.id, |status| Some(status.err.clone()).filter(|err| !err.is_empty())).await;
+    let error = agent
+        .reported(task.id, |status| {
+            Some(status.err.clone()).filter(|err| !err.is_empty())
+        })
+        .await;
     assert!(
         error.contains("this node cannot start the task right now") && error.contains("the leader is gone"),
         "{error}"
     );
-    agent.reported(task.id, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(task.id, |status| {
+            (status.state == TaskState::Running).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn task_fails_if_fetched_image_has_invalid_layer() {
     let (runtime, task) = (FakeRuntime::default(), assigned_task());
     runtime.set_fault(Some(Fault::NoImage));
-    let broken = || ImageError::Layer { path: "a/b".to_owned(), reason: "not a directory".to_owned() };
-    let images = FakeImages { runtime: runtime.clone(), rejection: Some(broken) };
+    let broken = || ImageError::Layer {
+        path: "a/b".to_owned(),
+        reason: "not a directory".to_owned(),
+    };
+    let images = FakeImages {
+        runtime: runtime.clone(),
+        rejection: Some(broken),
+    };
     let agent = Agent::start_with(&runtime, Some(images.fetched_from(FakeManager::default()).await)).await;
     agent.assign(&task);
-    let end = agent.reported(task.id, |status| status.state.is_final().then(|| status.clone())).await;
-    assert_eq!((end.state, end.err.as_str()), (TaskState::Failed, "invalid layer: a/b: not a directory"));
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then(|| status.clone()))
+        .await;
+    assert_eq!(
+        (end.state, end.err.as_str()),
+        (TaskState::Failed, "invalid layer: a/b: not a directory")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -314,26 +416,41 @@ async fn stalled_image_fetch_blocks_neither_other_tasks_nor_shutdown() {
     other.id = TaskId::from_bits(8);
     Arc::make_mut(&mut other.spec).container.image = "small:1".to_owned();
     runtime.set_fault(Some(Fault::NoImage));
-    let images = FakeImages { runtime: runtime.clone(), rejection: None };
+    let images = FakeImages {
+        runtime: runtime.clone(),
+        rejection: None,
+    };
     let images = images.fetched_from(FakeManager::stuck_with(stuck.id)).await;
     let agent = Agent::start_with(&runtime, Some(images)).await;
     agent.assign(&stuck);
     runtime.wait_for(stuck.id, "prepare").await;
     let assign_both = |stuck: &Task| {
         let tasks = [stuck, &other].map(|task| (task.id, task.clone()));
-        agent.assign_set(AssignmentSet { tasks: tasks.into(), ..AssignmentSet::default() });
+        agent.assign_set(AssignmentSet {
+            tasks: tasks.into(),
+            ..AssignmentSet::default()
+        });
     };
     assign_both(&stuck);
-    agent.reported(other.id, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(other.id, |status| {
+            (status.state == TaskState::Running).then_some(())
+        })
+        .await;
     let why = |status: &TaskStatus| {
         (status.state == TaskState::Preparing && !status.err.is_empty()).then(|| status.err.clone())
     };
-    assert_eq!(agent.reported(stuck.id, why).await, "downloading the image to node w1 (2 MB received)");
+    assert_eq!(
+        agent.reported(stuck.id, why).await,
+        "downloading the image to node w1 (2 MB received)"
+    );
 
     stuck.desired_state = TaskState::Shutdown;
     let begin = Instant::now();
     assign_both(&stuck);
-    let end = agent.reported(stuck.id, |status| status.state.is_final().then_some(status.state)).await;
+    let end = agent
+        .reported(stuck.id, |status| status.state.is_final().then_some(status.state))
+        .await;
     assert_eq!(end, TaskState::Shutdown);
     assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
     runtime.wait_for(stuck.id, "remove").await;
@@ -345,7 +462,11 @@ async fn task_is_unhealthy_if_process_disappears_without_exit_code() {
     let (runtime, task) = (FakeRuntime::default(), assigned_task());
     let agent = Agent::start(&runtime).await;
     agent.assign(&task);
-    agent.reported(task.id, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(task.id, |status| {
+            (status.state == TaskState::Running).then_some(())
+        })
+        .await;
     runtime.lose(task.id).await;
     let health = |status: &TaskStatus| {
         let health = status.container.as_ref()?.health;
@@ -353,8 +474,24 @@ async fn task_is_unhealthy_if_process_disappears_without_exit_code() {
     };
     assert_eq!(agent.reported(task.id, health).await, TaskState::Running);
     runtime.kill(task.id, 0).await;
-    let end = agent.reported(task.id, |status| status.state.is_final().then_some(status.state)).await;
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then_some(status.state))
+        .await;
     assert_eq!(end, TaskState::Complete);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_task_is_reported_as_interrupted_with_exit_code() {
+    let agent = Agent::start(&FakeRuntime::default()).await;
+    let mut task = assigned_task();
+    task.status.state = TaskState::Running;
+    agent.assign(&task);
+    let end = agent
+        .reported(task.id, |status| status.state.is_final().then(|| status.clone()))
+        .await;
+    assert!(end.is_interrupted(), "{end:?}");
+    // A leader of release 0.4.0 needs the exit code to know that the task may have run.
+    assert_eq!(end.container.unwrap().exit_code, Some(137));
 }
 
 #[tokio::test(start_paused = true)]
@@ -377,9 +514,9 @@ async fn task_stays_healthy_when_node_cannot_run_health_check() {
     let _prober = Prober::start(
         probed,
         id,
-        check,
+        HealthTracker::new(check, Health::Healthy),
         Duration::from_hours(1),
-        Health::Healthy,
+        Starvation::default(),
         HealthLog::default(),
         report,
     );
@@ -388,7 +525,10 @@ async fn task_stays_healthy_when_node_cannot_run_health_check() {
         tokio::time::sleep(Duration::from_mins(1)).await;
         runtime.set_fault(None);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(changes.try_recv().is_err(), "{fault:?} must not change the task's health");
+        assert!(
+            changes.try_recv().is_err(),
+            "{fault:?} must not change the task's health"
+        );
     }
     runtime.set_healthy(false);
     assert_eq!(changes.recv().await, Some(Health::Unhealthy));
@@ -398,13 +538,21 @@ async fn task_stays_healthy_when_node_cannot_run_health_check() {
 async fn failing_health_check_in_start_period_is_reported_once() {
     let (runtime, task) = (FakeRuntime::default(), assigned_task());
     let test = HealthTest::Exec(vec!["false".to_owned()]);
-    let config =
-        HealthConfig { test, start_period: Some(Duration::from_hours(1)), ..HealthConfig::default() };
+    let config = HealthConfig {
+        test,
+        start_period: Some(Duration::from_hours(1)),
+        ..HealthConfig::default()
+    };
     *runtime.check.lock().unwrap() = HealthCheck::resolve(&config, &HealthConfig::default());
     let agent = Agent::start(&runtime).await;
     agent.assign(&task);
-    let status = agent.reported(task.id, |status| (!status.err.is_empty()).then(|| status.clone())).await;
-    assert_eq!((status.state, status.err.as_str()), (TaskState::Starting, "health check failed: false"));
+    let status = agent
+        .reported(task.id, |status| (!status.err.is_empty()).then(|| status.clone()))
+        .await;
+    assert_eq!(
+        (status.state, status.err.as_str()),
+        (TaskState::Starting, "health check failed: false")
+    );
 
     tokio::time::sleep(Duration::from_mins(10)).await;
     assert_eq!(agent.handle.outbox.report(), None);
@@ -437,7 +585,9 @@ async fn hung_disk_makes_node_unschedulable_without_blocking_network_updates() {
     let (runtime, task) = (FakeRuntime::default(), TaskId::from_bits(2));
     let agent = Agent::start(&runtime).await;
     agent.assign_set(mesh_agent::samples::set());
-    agent.reported(task, |status| (status.state == TaskState::Running).then_some(())).await;
+    agent
+        .reported(task, |status| (status.state == TaskState::Running).then_some(()))
+        .await;
     agent.network.wait_for(|network| network.serves(task)).await;
     let disk = agent.hang_disk();
     // Advance the paused clock manually. Tokio does not auto-advance it while a blocking task runs, and the hung write
@@ -454,6 +604,24 @@ async fn hung_disk_makes_node_unschedulable_without_blocking_network_updates() {
     let reason = next_unschedulable_reason(&agent).await;
     assert!(reason.contains("is not responding"), "{reason}");
     runtime.wait_for(task, "remove").await;
+    drop(disk);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_disk_gives_up_task_that_waits_to_start() {
+    let agent = Agent::start(&FakeRuntime::default()).await;
+    let disk = agent.hang_disk();
+    tokio::spawn(async {
+        loop {
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+    });
+    agent.assign_set(mesh_agent::samples::set());
+    let final_state = |status: &TaskStatus| Some(status.state).filter(|it| it.is_final());
+    assert_eq!(
+        agent.reported(TaskId::from_bits(2), final_state).await,
+        TaskState::Shutdown
+    );
     drop(disk);
 }
 

@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 
 use axum::http;
 use http_body_util::{BodyExt, Full};
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
 use mesh_identity::{
     CertificateAuthority, CertificateRequest, JoinToken, MAX_CLOCK_SKEW, ReloadableTls, TrustBundle,
     tls::NodeIdentity,
 };
 use mesh_manager::authorize::Access;
 use mesh_manager::forward::API_PREFIX;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
 use mesh_rpc::client;
 use mesh_rpc::proto::{DESCRIPTORS, JoinRequest, RaftHello, RaftMessages};
 use prost::Message;
@@ -31,7 +31,10 @@ const NODE_SERVICE: &str = "/mesh.v1.Node/";
 
 /// Returns the gRPC paths of the RPCs that managers serve.
 fn calls() -> Vec<String> {
-    all_calls().into_iter().filter(|path| !path.starts_with(NODE_SERVICE)).collect()
+    all_calls()
+        .into_iter()
+        .filter(|path| !path.starts_with(NODE_SERVICE))
+        .collect()
 }
 
 /// Returns the gRPC path of every RPC in the protobuf descriptors.
@@ -41,7 +44,12 @@ fn all_calls() -> Vec<String> {
     for file in &set.file {
         for service in &file.service {
             for method in &service.method {
-                calls.push(format!("/{}.{}/{}", file.package(), service.name(), method.name()));
+                calls.push(format!(
+                    "/{}.{}/{}",
+                    file.package(),
+                    service.name(),
+                    method.name()
+                ));
             }
         }
     }
@@ -59,7 +67,9 @@ async fn code(channel: &Channel, path: &str, message: &[u8]) -> Code {
 /// Sends `message` to the gRPC method at `path` and returns the status code. Returns `Code::Ok` if the call is still
 /// open after 500 ms.
 async fn code_of_served(channel: &Channel, path: &str, message: &[u8]) -> Code {
-    tokio::time::timeout(Duration::from_millis(500), call(channel, path, message)).await.unwrap_or(Code::Ok)
+    tokio::time::timeout(Duration::from_millis(500), call(channel, path, message))
+        .await
+        .unwrap_or(Code::Ok)
 }
 
 async fn call(channel: &Channel, path: &str, message: &[u8]) -> Code {
@@ -75,23 +85,44 @@ async fn call(channel: &Channel, path: &str, message: &[u8]) -> Code {
     if let Some(status) = Status::from_header_map(&parts.headers) {
         return status.code();
     }
-    let trailers = body.collect().await.unwrap().trailers().cloned().unwrap_or_default();
+    let trailers = body
+        .collect()
+        .await
+        .unwrap()
+        .trailers()
+        .cloned()
+        .unwrap_or_default();
     Status::from_header_map(&trailers).map_or(Code::Ok, |status| status.code())
 }
 
 fn is_refusal(code: Code) -> bool {
-    matches!(code, Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented)
+    matches!(
+        code,
+        Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented
+    )
 }
 
 /// Returns the encoded request that an unauthorized caller sends to the RPC `path`. For the Raft service, this is a
 /// hello message. For all other services, it is a join request with a wrong secret.
 fn message(path: &str, cluster: &Cluster) -> Vec<u8> {
     if path.starts_with("/mesh.v1.Raft/") {
-        let hello = RaftHello { from: 7, to: 1, addr: cluster.addr().to_string() };
-        return RaftMessages { messages: Vec::new(), hello: Some(hello) }.encode_to_vec();
+        let hello = RaftHello {
+            from: 7,
+            to: 1,
+            addr: cluster.addr().to_string(),
+        };
+        return RaftMessages {
+            messages: Vec::new(),
+            hello: Some(hello),
+        }
+        .encode_to_vec();
     }
     let secret = "0".repeat(25);
-    JoinRequest { secret, ..JoinRequest::default() }.encode_to_vec()
+    JoinRequest {
+        secret,
+        ..JoinRequest::default()
+    }
+    .encode_to_vec()
 }
 
 /// A caller whose certificate is signed by the cluster's certificate authority.
@@ -104,18 +135,30 @@ struct Caller {
 
 impl Caller {
     fn new(node: NodeId, role: Role, cluster: &Cluster) -> Self {
-        Self { node, role, cluster: cluster.id(), issued_at: SystemTime::now() }
+        Self {
+            node,
+            role,
+            cluster: cluster.id(),
+            issued_at: SystemTime::now(),
+        }
     }
 
     async fn connect(&self, cluster: &Cluster) -> Channel {
         let request = CertificateRequest::create().unwrap();
         let subject = (self.node, self.role, self.cluster);
         let validity = Duration::from_hours(2);
-        let certificate =
-            cluster.authority().issue(&request.request_pem, subject, self.issued_at, validity).unwrap();
+        let certificate = cluster
+            .authority()
+            .issue(&request.request_pem, subject, self.issued_at, validity)
+            .unwrap();
         let identity = NodeIdentity::new(&certificate, &request.key_pem).unwrap();
-        let tls = ReloadableTls::new(&identity, cluster.trust().clone()).unwrap().client_config().unwrap();
-        client::connect(cluster.addr().to_string(), Arc::new(tls)).await.unwrap()
+        let tls = ReloadableTls::new(&identity, cluster.trust().clone())
+            .unwrap()
+            .client_config()
+            .unwrap();
+        client::connect(cluster.addr().to_string(), Arc::new(tls))
+            .await
+            .unwrap()
     }
 }
 
@@ -133,19 +176,34 @@ async fn assert_access(who: &str, channel: &Channel, cluster: &Cluster, served: 
         };
         assert_eq!(!is_refusal(code), is_served, "{who} calls {path}: {code:?}");
     }
-    for path in ["/", "/mesh.v1.Join/Other", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"] {
-        assert_eq!(code(channel, path, &[]).await, Code::Unimplemented, "{who} calls {path}");
+    for path in [
+        "/",
+        "/mesh.v1.Join/Other",
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    ] {
+        assert_eq!(
+            code(channel, path, &[]).await,
+            Code::Unimplemented,
+            "{who} calls {path}"
+        );
     }
     try_node_service(who, channel).await;
 }
 
 /// Asserts that the manager behind `channel` returns `Unimplemented` for every RPC of the `Node` gRPC service.
 async fn try_node_service(who: &str, channel: &Channel) {
-    let calls: Vec<_> = all_calls().into_iter().filter(|path| path.starts_with(NODE_SERVICE)).collect();
+    let calls: Vec<_> = all_calls()
+        .into_iter()
+        .filter(|path| path.starts_with(NODE_SERVICE))
+        .collect();
     assert!(calls.iter().any(|path| path.ends_with("/StartExec")), "{calls:?}");
     for path in calls {
         assert_eq!(Access::of(&path), None, "{path}");
-        assert_eq!(code(channel, &path, &[]).await, Code::Unimplemented, "{who} calls {path}");
+        assert_eq!(
+            code(channel, &path, &[]).await,
+            Code::Unimplemented,
+            "{who} calls {path}"
+        );
     }
 }
 
@@ -153,7 +211,10 @@ async fn try_node_service(who: &str, channel: &Channel) {
 fn every_rpc_is_unique_and_has_access_rule() {
     let calls = calls();
     for path in &calls {
-        assert!(Access::of(path).is_some(), "{path} has no access rule in Access::of");
+        assert!(
+            Access::of(path).is_some(),
+            "{path} has no access rule in Access::of"
+        );
     }
     assert_eq!(calls.iter().collect::<BTreeSet<_>>().len(), calls.len());
 }
@@ -162,20 +223,28 @@ fn every_rpc_is_unique_and_has_access_rule() {
 async fn rpcs_require_matching_certificate_and_role() {
     let cluster = Cluster::start().await;
     let anonymous = mesh_identity::tls::joiner_config(cluster.trust().join_token_root(), None).unwrap();
-    let anonymous = client::connect(cluster.addr().to_string(), Arc::new(anonymous)).await.unwrap();
+    let anonymous = client::connect(cluster.addr().to_string(), Arc::new(anonymous))
+        .await
+        .unwrap();
     // The manager must reject every RPC from this client, which has no certificate. The join RPC needs no certificate,
     // but it is rejected too because the test sends an invalid join token.
     assert_access("an unauthenticated client", &anonymous, &cluster, &[]).await;
 
     let worker = Worker::join(&cluster).await;
-    let channel = Caller::new(worker.node(), Role::Worker, &cluster).connect(&cluster).await;
+    let channel = Caller::new(worker.node(), Role::Worker, &cluster)
+        .connect(&cluster)
+        .await;
     assert_access("a worker", &channel, &cluster, &[Access::Node]).await;
     // Present a manager certificate for a node that the store lists as a worker, as happens after a demotion. The
     // caller must get only a worker's access.
-    let channel = Caller::new(worker.node(), Role::Manager, &cluster).connect(&cluster).await;
+    let channel = Caller::new(worker.node(), Role::Manager, &cluster)
+        .connect(&cluster)
+        .await;
     assert_access("a demoted manager", &channel, &cluster, &[Access::Node]).await;
     for role in [Role::Worker, Role::Manager] {
-        let channel = Caller::new(NodeId::from_bits(99), role, &cluster).connect(&cluster).await;
+        let channel = Caller::new(NodeId::from_bits(99), role, &cluster)
+            .connect(&cluster)
+            .await;
         assert_access("a removed node", &channel, &cluster, &[]).await;
     }
 }
@@ -184,12 +253,29 @@ async fn rpcs_require_matching_certificate_and_role() {
 async fn rpcs_reject_foreign_and_expired_certificates() {
     let cluster = Cluster::start().await;
     let own = cluster.node();
-    let foreign = Caller { cluster: ClusterId::from_bits(9), ..Caller::new(own, Role::Manager, &cluster) };
-    assert_access("another cluster's manager", &foreign.connect(&cluster).await, &cluster, &[]).await;
+    let foreign = Caller {
+        cluster: ClusterId::from_bits(9),
+        ..Caller::new(own, Role::Manager, &cluster)
+    };
+    assert_access(
+        "another cluster's manager",
+        &foreign.connect(&cluster).await,
+        &cluster,
+        &[],
+    )
+    .await;
     let issued_at = SystemTime::now() - Duration::from_hours(2) - MAX_CLOCK_SKEW - Duration::from_secs(5);
-    let expired = Caller { issued_at, ..Caller::new(own, Role::Manager, &cluster) };
-    assert_access("a manager with an expired certificate", &expired.connect(&cluster).await, &cluster, &[])
-        .await;
+    let expired = Caller {
+        issued_at,
+        ..Caller::new(own, Role::Manager, &cluster)
+    };
+    assert_access(
+        "a manager with an expired certificate",
+        &expired.connect(&cluster).await,
+        &cluster,
+        &[],
+    )
+    .await;
     // A valid manager certificate is accepted.
     let manager = Caller::new(own, Role::Manager, &cluster).connect(&cluster).await;
     for path in ["/mesh.v1.Managers/Members", "/mesh.v1.Dispatcher/Session"] {
@@ -202,7 +288,9 @@ async fn rpcs_reject_foreign_and_expired_certificates() {
     let request = CertificateRequest::create().unwrap();
     let subject = (NodeId::from_bits(3), Role::Manager, ClusterId::from_bits(9));
     let validity = Duration::from_hours(2);
-    let certificate = other.issue(&request.request_pem, subject, SystemTime::now(), validity).unwrap();
+    let certificate = other
+        .issue(&request.request_pem, subject, SystemTime::now(), validity)
+        .unwrap();
     let untrusted = NodeIdentity::new(&certificate, &request.key_pem).unwrap();
     let tls = ReloadableTls::new(&untrusted, TrustBundle::single(other.root().clone())).unwrap();
     let tls = Arc::new(tls.client_config().unwrap());
@@ -219,8 +307,13 @@ async fn removed_node_loses_session_and_cannot_reconnect() {
     cluster.remove_node(worker.node()).await;
     let error = worker.lost().await;
     assert!(error.contains("was removed"), "{error}");
-    let channel = Caller::new(worker.node(), Role::Worker, &cluster).connect(&cluster).await;
-    assert_eq!(code(&channel, "/mesh.v1.Dispatcher/Session", &[]).await, Code::PermissionDenied);
+    let channel = Caller::new(worker.node(), Role::Worker, &cluster)
+        .connect(&cluster)
+        .await;
+    assert_eq!(
+        code(&channel, "/mesh.v1.Dispatcher/Session", &[]).await,
+        Code::PermissionDenied
+    );
     stays.served().await;
 }
 
@@ -232,8 +325,14 @@ async fn join_sends_nothing_if_root_certificate_does_not_match_token() {
     let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
     let request = CertificateRequest::create().unwrap();
     let subject = (NodeId::from_bits(1), Role::Manager, cluster);
-    let certificate =
-        authority.issue(&request.request_pem, subject, SystemTime::now(), Duration::from_hours(2)).unwrap();
+    let certificate = authority
+        .issue(
+            &request.request_pem,
+            subject,
+            SystemTime::now(),
+            Duration::from_hours(2),
+        )
+        .unwrap();
     let identity = NodeIdentity::new(&certificate, &request.key_pem).unwrap();
     let tls = ReloadableTls::new(&identity, TrustBundle::single(authority.root().clone())).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.server_config().unwrap()));
@@ -250,10 +349,22 @@ async fn join_sends_nothing_if_root_certificate_does_not_match_token() {
     });
     let wanted = CertificateAuthority::create(right, SystemTime::now()).unwrap();
     let secret = mesh_identity::TokenSecret::from_random(3);
-    let token = JoinToken { root: wanted.root().digest(), secret };
-    let refused = crate::common::join_client(token, addr.to_string(), 11).run(drop).await.unwrap_err();
-    assert!(refused.to_string().contains("does not match fingerprint"), "{refused}");
-    let received = tokio::time::timeout(TEST_TIMEOUT, received).await.unwrap().unwrap();
+    let token = JoinToken {
+        root: wanted.root().digest(),
+        secret,
+    };
+    let refused = crate::common::join_client(token, addr.to_string(), 11)
+        .run(drop)
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("does not match fingerprint"),
+        "{refused}"
+    );
+    let received = tokio::time::timeout(TEST_TIMEOUT, received)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(received, Vec::<u8>::new());
 }
 
@@ -263,8 +374,14 @@ async fn join_is_audited_with_token_and_stored_name() {
     let worker = Worker::join(&cluster).await;
     let store = cluster.raft().store();
     let (_, record) = store.audit_after(0).next_back().unwrap();
-    assert_eq!([&record.action, &record.kind, &record.user], ["join", "node", "token:worker"]);
+    assert_eq!(
+        [&record.action, &record.kind, &record.user],
+        ["join", "node", "token:worker"]
+    );
     assert_eq!(record.id, worker.node().to_string());
-    assert_eq!(record.name, store.node(worker.node()).unwrap().description.hostname);
+    assert_eq!(
+        record.name,
+        store.node(worker.node()).unwrap().description.hostname
+    );
     assert!(record.node.starts_with("127."), "{record:?}");
 }

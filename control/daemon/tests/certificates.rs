@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use mesh_core::assignment::NodeRoleSpec;
 use mesh_core::command::{begin_root_rotation, update_node};
-use mesh_core::id::NodeId;
-use mesh_core::spec::{NodeSpec, Role};
 use mesh_identity::files::IdentityDir;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{
     CertificateRequest, JoinToken, NODE_CERTIFICATE_VALIDITY, ReloadableTls, RootDigest, TrustBundle,
 };
-use mesh_manager::root_rotation;
+use mesh_manager::jobs::root_rotation;
 use mesh_manager::rpc_services::certificates;
+use mesh_model::assignment::NodeRoleSpec;
+use mesh_model::id::NodeId;
+use mesh_model::spec::{NodeSpec, Role};
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::RenewRequest;
 use meshd::certificate_renewer::{CertificateRenewer, StepError};
@@ -40,7 +40,11 @@ struct Node {
 
 impl Node {
     async fn join(cluster: &Cluster) -> Self {
-        let admission = cluster.join_client(cluster.token(Role::Worker)).run(drop).await.unwrap();
+        let admission = cluster
+            .join_client(cluster.token(Role::Worker))
+            .run(drop)
+            .await
+            .unwrap();
         let tls = ReloadableTls::new(&admission.identity, admission.trust.clone()).unwrap();
         Self::of(cluster, admission.identity, tls, ManagerPhase::None)
     }
@@ -76,7 +80,14 @@ impl Node {
             clock: Arc::new(move || SystemTime::now() + Duration::from_secs(clock.load(Ordering::SeqCst))),
             reported_pem: None,
         };
-        Self { renewing, tls, ahead, role_spec, _phase: phase, dir }
+        Self {
+            renewing,
+            tls,
+            ahead,
+            role_spec,
+            _phase: phase,
+            dir,
+        }
     }
 
     fn id(&self) -> NodeId {
@@ -96,8 +107,12 @@ impl Node {
         let store = cluster.raft().store();
         let made = store.cluster().unwrap();
         let role = store.node(self.id()).unwrap().spec.role;
-        let role_spec =
-            NodeRoleSpec { role, trust: made.trust.clone(), signer: made.signer, ..NodeRoleSpec::default() };
+        let role_spec = NodeRoleSpec {
+            role,
+            trust: made.trust.clone(),
+            signer: made.signer,
+            ..NodeRoleSpec::default()
+        };
         self.role_spec.send_replace(Some(role_spec));
     }
 
@@ -120,14 +135,26 @@ impl Node {
 
 /// Asserts that the node can connect to the manager and complete an RPC with its current certificate and roots.
 async fn assert_served(node: &Node) {
-    let mut fresh = CertificateRenewer { reported_pem: None, ..copy(&node.renewing) };
+    let mut fresh = CertificateRenewer {
+        reported_pem: None,
+        ..copy(&node.renewing)
+    };
     fresh.role_spec = watch::channel(node.role_spec.borrow().clone()).1;
     let served = fresh.step().await;
     assert!(served.is_ok(), "{}: {}", node.id(), served.unwrap_err());
 }
 
 fn copy(renewing: &CertificateRenewer) -> CertificateRenewer {
-    let CertificateRenewer { keys, files, tls, managers, role_spec, phase, clock, reported_pem } = renewing;
+    let CertificateRenewer {
+        keys,
+        files,
+        tls,
+        managers,
+        role_spec,
+        phase,
+        clock,
+        reported_pem,
+    } = renewing;
     CertificateRenewer {
         keys: keys.clone(),
         files: files.clone(),
@@ -166,23 +193,35 @@ async fn certificate_role_follows_promotion_and_demotion() {
     for role in [Role::Manager, Role::Worker] {
         commit_change(cluster.raft(), |store| {
             let known = store.node(node.id()).unwrap();
-            let spec = NodeSpec { role, ..known.spec.clone() };
+            let spec = NodeSpec {
+                role,
+                ..known.spec.clone()
+            };
             update_node(store, known.id, known.meta.version, spec, &[1].into(), now())
         })
         .await;
         node.sync_role_spec(&cluster);
         node.step().await.unwrap();
-        assert_eq!((node.tls.own().role, node.persisted_identity().peer().role), (role, role));
+        assert_eq!(
+            (node.tls.own().role, node.persisted_identity().peer().role),
+            (role, role)
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pre_promotion_certificate_cannot_be_used_to_renew_or_rejoin() {
     let cluster = Cluster::start().await;
-    let (csr, subject) =
-        (CertificateRequest::create().unwrap(), (cluster.identity().peer().node, Role::Worker, cluster.id()));
-    let old =
-        cluster.authority().issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY);
+    let (csr, subject) = (
+        CertificateRequest::create().unwrap(),
+        (cluster.identity().peer().node, Role::Worker, cluster.id()),
+    );
+    let old = cluster.authority().issue(
+        &csr.request_pem,
+        subject,
+        SystemTime::now(),
+        NODE_CERTIFICATE_VALIDITY,
+    );
     let identity = NodeIdentity::new(&old.unwrap(), &csr.key_pem).unwrap();
     let tls = ReloadableTls::new(&identity, cluster.trust().clone()).unwrap();
     let mut thief = Node::of(&cluster, identity, tls.clone(), ManagerPhase::None);
@@ -209,12 +248,19 @@ async fn removed_node_cannot_renew_certificate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_can_connect_throughout_root_rotation() {
     let cluster = Cluster::start().await;
-    let mut nodes = vec![Node::manager(&cluster), Node::join(&cluster).await, Node::join(&cluster).await];
+    let mut nodes = vec![
+        Node::manager(&cluster),
+        Node::join(&cluster).await,
+        Node::join(&cluster).await,
+    ];
     let old = cluster.trust().join_token_root();
     let store = cluster.raft().store();
     let root = root_rotation::new_root(store.cluster().unwrap(), SystemTime::now()).unwrap();
     let new = RootDigest(root.signer);
-    commit_change(cluster.raft(), |store| begin_root_rotation(store, root.clone(), now())).await;
+    commit_change(cluster.raft(), |store| {
+        begin_root_rotation(store, root.clone(), now())
+    })
+    .await;
     assert_eq!(
         cluster.token(Role::Worker).root,
         old,
@@ -226,14 +272,21 @@ async fn nodes_can_connect_throughout_root_rotation() {
         for node in &nodes {
             assert_served(node).await;
         }
-        let joined = cluster.join_client(cluster.token(Role::Worker)).run(drop).await.unwrap();
+        let joined = cluster
+            .join_client(cluster.token(Role::Worker))
+            .run(drop)
+            .await
+            .unwrap();
         assert_eq!(joined.trust.roots().count(), 2);
         cluster.remove_node(joined.membership.node).await;
 
         let node = &mut nodes[renewing];
         node.sync_role_spec(&cluster);
         node.step().await.unwrap();
-        assert_eq!((node.issuer(&cluster), node.tls.trusted().roots().count()), (new, 2));
+        assert_eq!(
+            (node.issuer(&cluster), node.tls.trusted().roots().count()),
+            (new, 2)
+        );
     }
     // Wait for the leader to finish the root CA rotation by removing the old root certificate from the trust bundle.
     cluster
@@ -253,11 +306,21 @@ async fn nodes_can_connect_throughout_root_rotation() {
     for node in &nodes {
         assert_served(node).await;
     }
-    let joined = cluster.join_client(cluster.token(Role::Worker)).run(drop).await.unwrap();
+    let joined = cluster
+        .join_client(cluster.token(Role::Worker))
+        .run(drop)
+        .await
+        .unwrap();
     assert_eq!(joined.trust.join_token_root(), new);
-    let late = JoinToken { root: old, ..cluster.token(Role::Worker) };
+    let late = JoinToken {
+        root: old,
+        ..cluster.token(Role::Worker)
+    };
     let refused = cluster.join_client(late).run(drop).await.unwrap_err();
-    assert!(refused.to_string().contains("does not match fingerprint"), "{refused}");
+    assert!(
+        refused.to_string().contains("does not match fingerprint"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -266,12 +329,23 @@ async fn root_rotation_revokes_both_join_tokens() {
     let old_tokens = [Role::Worker, Role::Manager].map(|role| cluster.token(role));
     let store = cluster.raft().store();
     let root = root_rotation::new_root(store.cluster().unwrap(), SystemTime::now()).unwrap();
-    commit_change(cluster.raft(), |store| begin_root_rotation(store, root.clone(), now())).await;
+    commit_change(cluster.raft(), |store| {
+        begin_root_rotation(store, root.clone(), now())
+    })
+    .await;
     for token in old_tokens {
         let refused = cluster.join_client(token).run(drop).await.unwrap_err();
-        assert!(refused.to_string().contains("A valid join token is necessary"), "{refused}");
+        assert!(
+            refused.to_string().contains("A valid join token is necessary"),
+            "{refused}"
+        );
     }
-    assert!(!cluster.token(Role::Worker).secret.matches(&cluster.token(Role::Manager).secret));
+    assert!(
+        !cluster
+            .token(Role::Worker)
+            .secret
+            .matches(&cluster.token(Role::Manager).secret)
+    );
 }
 
 /// The test only starts the root rotation in the store. The nodes must then renew their certificates and complete the
@@ -290,7 +364,10 @@ async fn root_rotation_completes_automatically_with_three_managers() {
     let store = leads.store();
     let root = root_rotation::new_root(store.cluster().unwrap(), SystemTime::now()).unwrap();
     let new = RootDigest(root.signer);
-    commit_change(&leads.raft(), |store| begin_root_rotation(store, root.clone(), now())).await;
+    commit_change(&leads.raft(), |store| {
+        begin_root_rotation(store, root.clone(), now())
+    })
+    .await;
     let over = |store: &mesh_core::store::Store| {
         let trust = TrustBundle::from_pem(&store.cluster().unwrap().trust).unwrap();
         (trust.roots().count() == 1 && trust.join_token_root() == new).then_some(trust)
@@ -318,16 +395,26 @@ async fn cluster_recovers_from_certificates_that_are_not_yet_valid() {
     let (store, future) = (manager.store(), SystemTime::now() + Duration::from_hours(80 * 24));
     for node in [&manager, &worker] {
         let csr = CertificateRequest::create().unwrap();
-        let request = RenewRequest { certificate_request: csr.request_pem };
+        let request = RenewRequest {
+            certificate_request: csr.request_pem,
+        };
         let issued = certificates::renew(&store, node.node(), &request, future).unwrap();
-        node.keys.renew(NodeIdentity::new(&issued.certificate, &csr.key_pem).unwrap()).unwrap();
+        node.keys
+            .renew(NodeIdentity::new(&issued.certificate, &csr.key_pem).unwrap())
+            .unwrap();
     }
     // Restart both nodes, so that they load the certificates and open new connections.
     let (worker, manager) = (worker.stop().await, manager.stop().await);
     let (manager, worker) = (manager.start().await, worker.start().await);
     for node in [&manager, &worker] {
         node.served().await;
-        assert_eq!(node.keys.identity().peer().check_validity(SystemTime::now().into()), Ok(()));
+        assert_eq!(
+            node.keys
+                .identity()
+                .peer()
+                .check_validity(SystemTime::now().into()),
+            Ok(())
+        );
     }
 }
 
@@ -341,8 +428,10 @@ fn expired_tls(cluster: &Cluster, node: NodeId) -> ReloadableTls {
     let csr = CertificateRequest::create().unwrap();
     let subject = (node, Role::Worker, cluster.id());
     let made = SystemTime::now() - Duration::from_hours(4);
-    let certificate =
-        cluster.authority().issue(&csr.request_pem, subject, made, Duration::from_hours(2)).unwrap();
+    let certificate = cluster
+        .authority()
+        .issue(&csr.request_pem, subject, made, Duration::from_hours(2))
+        .unwrap();
     let identity = NodeIdentity::new(&certificate, &csr.key_pem).unwrap();
     ReloadableTls::new(&identity, cluster.trust().clone()).unwrap()
 }
@@ -352,25 +441,49 @@ async fn node_with_expired_certificate_rejoins_with_same_id() {
     let cluster = Cluster::start().await;
     let node = Node::join(&cluster).await;
     let tls = expired_tls(&cluster, node.id());
-    let mut away =
-        Node { tls: tls.clone(), renewing: CertificateRenewer { tls: tls.clone(), ..node.renewing }, ..node };
+    let mut away = Node {
+        tls: tls.clone(),
+        renewing: CertificateRenewer {
+            tls: tls.clone(),
+            ..node.renewing
+        },
+        ..node
+    };
     away.sync_role_spec(&cluster);
     away.set_clock_ahead(0.9);
     let refused = away.step().await.unwrap_err().to_string();
-    for expected in ["certificate expired at", "swarm join --token", &tls.own().expires_at().to_string()] {
+    for expected in [
+        "certificate expired at",
+        "swarm join --token",
+        &tls.own().expires_at().to_string(),
+    ] {
         assert!(refused.contains(expected), "{refused}");
     }
 
     let expired_identity = Some(tls.clone());
-    let wrong =
-        JoinToken { secret: mesh_identity::TokenSecret::from_random(1), ..cluster.token(Role::Worker) };
-    let join_client = JoinClient { expired_identity, ..cluster.join_client(wrong) };
+    let wrong = JoinToken {
+        secret: mesh_identity::TokenSecret::from_random(1),
+        ..cluster.token(Role::Worker)
+    };
+    let join_client = JoinClient {
+        expired_identity,
+        ..cluster.join_client(wrong)
+    };
     let error = join_client.run(drop).await.unwrap_err();
-    assert!(error.to_string().contains("A valid join token is necessary"), "{error}");
+    assert!(
+        error.to_string().contains("A valid join token is necessary"),
+        "{error}"
+    );
 
     let nodes = cluster.raft().store().nodes().count();
-    let join_client = JoinClient { token: cluster.token(Role::Worker), ..join_client };
-    let rejoined = tokio::time::timeout(TEST_TIMEOUT, join_client.run(drop)).await.unwrap().unwrap();
+    let join_client = JoinClient {
+        token: cluster.token(Role::Worker),
+        ..join_client
+    };
+    let rejoined = tokio::time::timeout(TEST_TIMEOUT, join_client.run(drop))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(rejoined.membership.node, away.id());
     assert!(rejoined.identity.peer().expires_at() > tls.own().expires_at());
     assert_eq!(cluster.raft().store().nodes().count(), nodes);

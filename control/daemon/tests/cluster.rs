@@ -6,15 +6,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::{self, Health, NodeDescription, NodeState, Task, TaskState};
-use mesh_core::spec::Role;
 use mesh_core::store::{Store, Transaction, Write};
 use mesh_identity::{
     CertificateAuthority, CertificateRequest, JoinToken, NODE_CERTIFICATE_VALIDITY, ReloadableTls,
     TokenSecret, TrustBundle,
 };
 use mesh_manager::convergence::ConvergenceStatus;
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::object::{self, Health, NodeDescription, NodeState, Task, TaskState};
+use mesh_model::spec::Role;
 use mesh_rpc::client::wait_for_channel;
 use mesh_rpc::clock::now;
 use mesh_rpc::envelope::seal;
@@ -34,8 +34,11 @@ async fn service_runs_on_joined_worker() {
     let worker = Worker::join(&cluster).await;
     cluster.create_service("web", 3).await;
     let tasks = cluster.wait("three running tasks", |store| {
-        let running: Vec<_> =
-            store.tasks().filter(|task| task.status.state == TaskState::Running).cloned().collect();
+        let running: Vec<_> = store
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Running)
+            .cloned()
+            .collect();
         (running.len() == 3).then_some(running)
     });
     for task in tasks.await {
@@ -53,10 +56,21 @@ async fn service_runs_on_joined_worker() {
 fn ports_connected_to(addr: SocketAddr) -> BTreeSet<String> {
     const ESTABLISHED: &str = "01";
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-    let lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let SocketAddr::V4(addr) = addr else { panic!("{addr} is not an IPv4 address") };
-    let remote = format!("{:08X}:{:04X}", u32::from_ne_bytes(addr.ip().octets()), addr.port());
-    lines.filter(|line| line[2] == remote && line[3] == ESTABLISHED).map(|line| line[1].to_owned()).collect()
+    let lines = table
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let SocketAddr::V4(addr) = addr else {
+        panic!("{addr} is not an IPv4 address")
+    };
+    let remote = format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(addr.ip().octets()),
+        addr.port()
+    );
+    lines
+        .filter(|line| line[2] == remote && line[3] == ESTABLISHED)
+        .map(|line| line[1].to_owned())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,9 +79,12 @@ async fn worker_opens_separate_connection_for_image_requests() {
     let worker = Worker::join(&cluster).await;
     worker.served().await;
     let before = ports_connected_to(cluster.addr());
-    let channel =
-        wait_for_channel(&worker.images, TEST_TIMEOUT).await.expect("the image channel should open");
-    let asked = ImageLoginRequest { task_id: "none".to_owned() };
+    let channel = wait_for_channel(&worker.images, TEST_TIMEOUT)
+        .await
+        .expect("the image channel should open");
+    let asked = ImageLoginRequest {
+        task_id: "none".to_owned(),
+    };
     let refused = ImagesClient::new(channel.clone()).login(asked).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     let after = ports_connected_to(cluster.addr());
@@ -83,7 +100,10 @@ async fn killed_task_is_reported_and_replaced() {
     worker.runtime.kill(first.id, 137).await;
     let failed = cluster
         .wait("failed task", |store| {
-            store.task(first.id).filter(|task| task.status.state == TaskState::Failed).cloned()
+            store
+                .task(first.id)
+                .filter(|task| task.status.state == TaskState::Failed)
+                .cloned()
         })
         .await;
     assert_eq!(failed.status.err, "task: non-zero exit (137)");
@@ -116,16 +136,25 @@ async fn network_failure_does_not_block_task_removal() {
     let worker = Worker::join(&cluster).await;
     let service = cluster.create_service("web", 2).await;
     let tasks = cluster.wait_running(2).await;
-    worker.network.fail_with(Some("nf_tables: cannot allocate memory"));
+    worker
+        .network
+        .fail_with(Some("nf_tables: cannot allocate memory"));
     cluster.scale_service(service, 1).await;
     let (left, ..) = cluster.wait("departing task", leaving).await;
     worker.runtime.wait_for(left, "remove").await;
     cluster.remove_service(service).await;
     for task in &tasks {
         worker.runtime.wait_for(task.id, "remove").await;
-        assert_eq!(worker.runtime.log(task.id), ["prepare", "start", "stop", "remove"]);
+        assert_eq!(
+            worker.runtime.log(task.id),
+            ["prepare", "start", "stop", "remove"]
+        );
     }
-    cluster.wait("store without tasks", |store| (store.tasks().count() == 0).then_some(())).await;
+    cluster
+        .wait("store without tasks", |store| {
+            (store.tasks().count() == 0).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,15 +165,24 @@ async fn service_removal_deregisters_task_before_stopping_it() {
     let task = cluster.wait_running(1).await.remove(0);
     cluster.remove_service(service).await;
     worker.runtime.wait_for(task.id, "remove").await;
-    assert_eq!(worker.runtime.log(task.id), ["prepare", "start", "stop", "remove"]);
+    assert_eq!(
+        worker.runtime.log(task.id),
+        ["prepare", "start", "stop", "remove"]
+    );
     assert!(worker.network.withdrew_before_stop(task.id));
-    cluster.wait("store without tasks", |store| (store.tasks().count() == 0).then_some(())).await;
+    cluster
+        .wait("store without tasks", |store| {
+            (store.tasks().count() == 0).then_some(())
+        })
+        .await;
 }
 
 /// Finds a task that is shutting down. Returns the task's ID, the task's node, and whether all load balancers have
 /// removed the task.
 fn leaving(store: &Store) -> Option<(TaskId, NodeId, bool)> {
-    let task = store.tasks().find(|task| task.desired_state > TaskState::Running)?;
+    let task = store
+        .tasks()
+        .find(|task| task.desired_state > TaskState::Running)?;
     Some((task.id, task.node?, task.departure?.deregistered))
 }
 
@@ -170,7 +208,10 @@ async fn task_stops_only_after_leaving_load_balancers_and_draining() {
     }
     cluster.scale_service(service, 1).await;
     let (task, node, cleared) = cluster.wait("departing task", leaving).await;
-    assert!(!cleared, "the task must stay registered while both nodes route to it");
+    assert!(
+        !cleared,
+        "the task must stay registered while both nodes route to it"
+    );
     let at = workers.iter().position(|worker| worker.node() == node).unwrap();
     let host_worker = workers.swap_remove(at);
     host_worker.network.hold(false);
@@ -181,7 +222,9 @@ async fn task_stops_only_after_leaving_load_balancers_and_draining() {
     );
     workers[0].network.hold(false);
     cluster
-        .wait("deregistration by both nodes", |store| leaving(store).filter(|(_, _, cleared)| *cleared))
+        .wait("deregistration by both nodes", |store| {
+            leaving(store).filter(|(_, _, cleared)| *cleared)
+        })
         .await;
     // Restart the worker while the stopping task still has an open connection. The worker must keep waiting for that
     // connection to close.
@@ -195,7 +238,10 @@ async fn task_stops_only_after_leaving_load_balancers_and_draining() {
     );
     host_worker.runtime.connect(task, 0);
     host_worker.runtime.wait_for(task, "remove").await;
-    assert_eq!(host_worker.runtime.log(task), ["prepare", "start", "stop", "remove"]);
+    assert_eq!(
+        host_worker.runtime.log(task),
+        ["prepare", "start", "stop", "remove"]
+    );
     assert!(host_worker.network.withdrew_before_stop(task));
 }
 
@@ -235,8 +281,15 @@ async fn worker_keeps_only_assigned_tasks_after_losing_its_state() {
     cluster.remove_service(service).await;
     let worker = away.start().await;
     worker.runtime.wait_for(task.id, "remove").await;
-    assert_eq!(worker.runtime.log(task.id), ["prepare", "start", "stop", "remove"]);
-    cluster.wait("store without tasks", |store| (store.tasks().count() == 0).then_some(())).await;
+    assert_eq!(
+        worker.runtime.log(task.id),
+        ["prepare", "start", "stop", "remove"]
+    );
+    cluster
+        .wait("store without tasks", |store| {
+            (store.tasks().count() == 0).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -251,7 +304,10 @@ async fn manager_learns_of_task_that_failed_while_manager_was_down() {
     cluster.start_manager().await;
     let failed = cluster
         .wait("report of the task that failed during the outage", |store| {
-            store.task(ended).filter(|task| task.status.state == TaskState::Failed).cloned()
+            store
+                .task(ended)
+                .filter(|task| task.status.state == TaskState::Failed)
+                .cloned()
         })
         .await;
     assert_eq!(failed.status.err, "task: non-zero exit (3)");
@@ -265,14 +321,21 @@ async fn node_is_marked_disconnected_on_leave_but_not_on_restart() {
     let id = worker.node();
     worker.served().await;
     let state = |store: &mesh_core::store::Store| store.node(id).map(|node| node.status.state);
-    cluster.wait("ready node", |store| (state(store) == Some(NodeState::Ready)).then_some(())).await;
+    cluster
+        .wait("ready node", |store| {
+            (state(store) == Some(NodeState::Ready)).then_some(())
+        })
+        .await;
     let worker = worker.restart().await;
     worker.served().await;
     assert_eq!(state(&cluster.raft().store()), Some(NodeState::Ready));
     worker.leave().await;
     let left = cluster
         .wait("disconnected node", |store| {
-            store.node(id).filter(|node| node.status.state == NodeState::Disconnected).cloned()
+            store
+                .node(id)
+                .filter(|node| node.status.state == NodeState::Disconnected)
+                .cloned()
         })
         .await;
     assert_eq!(left.status.message, "the node left the cluster");
@@ -283,18 +346,37 @@ async fn join_fails_if_token_is_bad_or_joining_manager_is_not_listening() {
     let cluster = Cluster::start().await;
     let right = cluster.token(Role::Worker);
     let untrusted =
-        CertificateAuthority::create(mesh_core::id::ClusterId::from_bits(9), SystemTime::now()).unwrap();
+        CertificateAuthority::create(mesh_model::id::ClusterId::from_bits(9), SystemTime::now()).unwrap();
     let cases = [
-        (JoinToken { root: untrusted.root().digest(), ..right }, "does not match fingerprint"),
-        (JoinToken { secret: TokenSecret::from_random(1), ..right }, "A valid join token is necessary"),
-        (cluster.token(Role::Manager), "other managers to connect to: nothing listens here"),
+        (
+            JoinToken {
+                root: untrusted.root().digest(),
+                ..right
+            },
+            "does not match fingerprint",
+        ),
+        (
+            JoinToken {
+                secret: TokenSecret::from_random(1),
+                ..right
+            },
+            "A valid join token is necessary",
+        ),
+        (
+            cluster.token(Role::Manager),
+            "other managers to connect to: nothing listens here",
+        ),
     ];
     for (token, expected) in cases {
         let refused = cluster.join_client(token).run(drop).await.unwrap_err();
         assert!(matches!(refused, DaemonError::JoinRefused { .. }), "{refused:?}");
         assert!(refused.to_string().contains(expected), "{refused}");
     }
-    assert_eq!(cluster.raft().store().nodes().count(), 1, "no node must be admitted");
+    assert_eq!(
+        cluster.raft().store().nodes().count(),
+        1,
+        "no node must be admitted"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -303,21 +385,42 @@ async fn session_requires_cluster_certificate() {
     let anonymous = mesh_identity::tls::joiner_config(cluster.token(Role::Worker).root, None).unwrap();
     let (to, hello) = tokio::sync::mpsc::channel(1);
     to.send(AgentMessage { kind: None }).await.unwrap();
-    let channel = mesh_rpc::client::connect(cluster.addr().to_string(), anonymous.into()).await.unwrap();
-    let refused = DispatcherClient::new(channel).session(ReceiverStream::new(hello)).await.unwrap_err();
+    let channel = mesh_rpc::client::connect(cluster.addr().to_string(), anonymous.into())
+        .await
+        .unwrap();
+    let refused = DispatcherClient::new(channel)
+        .session(ReceiverStream::new(hello))
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     // The TLS handshake fails for a node from another cluster.
     let other =
-        CertificateAuthority::create(mesh_core::id::ClusterId::from_bits(9), SystemTime::now()).unwrap();
+        CertificateAuthority::create(mesh_model::id::ClusterId::from_bits(9), SystemTime::now()).unwrap();
     let csr = CertificateRequest::create().unwrap();
-    let subject =
-        (mesh_core::id::NodeId::from_bits(3), Role::Manager, mesh_core::id::ClusterId::from_bits(9));
-    let certificate =
-        other.issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY).unwrap();
+    let subject = (
+        mesh_model::id::NodeId::from_bits(3),
+        Role::Manager,
+        mesh_model::id::ClusterId::from_bits(9),
+    );
+    let certificate = other
+        .issue(
+            &csr.request_pem,
+            subject,
+            SystemTime::now(),
+            NODE_CERTIFICATE_VALIDITY,
+        )
+        .unwrap();
     let untrusted = mesh_identity::tls::NodeIdentity::new(&certificate, &csr.key_pem).unwrap();
     let trust = TrustBundle::single(other.root().clone());
-    let tls = ReloadableTls::new(&untrusted, trust).unwrap().client_config().unwrap();
-    assert!(mesh_rpc::client::connect(cluster.addr().to_string(), tls.into()).await.is_err());
+    let tls = ReloadableTls::new(&untrusted, trust)
+        .unwrap()
+        .client_config()
+        .unwrap();
+    assert!(
+        mesh_rpc::client::connect(cluster.addr().to_string(), tls.into())
+            .await
+            .is_err()
+    );
 }
 
 /// If an agent stops reading from its connection, it misses updates to its assigned tasks. The manager must then close
@@ -326,8 +429,13 @@ async fn session_requires_cluster_certificate() {
 async fn manager_closes_session_when_agent_stops_reading() {
     let cluster = Cluster::start().await;
     let tls = cluster.tls().client_config().unwrap();
-    let channel = mesh_rpc::client::connect(cluster.addr().to_string(), tls.into()).await.unwrap();
-    let description = NodeDescription { hostname: "m1".into(), ..NodeDescription::default() };
+    let channel = mesh_rpc::client::connect(cluster.addr().to_string(), tls.into())
+        .await
+        .unwrap();
+    let description = NodeDescription {
+        hostname: "m1".into(),
+        ..NodeDescription::default()
+    };
     let hello = Hello {
         tasks: None,
         description: Some(seal(&description)),
@@ -336,22 +444,35 @@ async fn manager_closes_session_when_agent_stops_reading() {
         held: None,
     };
     let (to, outgoing) = tokio::sync::mpsc::channel(1);
-    to.send(AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) }).await.unwrap();
-    let session = DispatcherClient::new(channel).session(ReceiverStream::new(outgoing)).await.unwrap();
+    to.send(AgentMessage {
+        kind: Some(agent_message::Kind::Hello(hello)),
+    })
+    .await
+    .unwrap();
+    let session = DispatcherClient::new(channel)
+        .session(ReceiverStream::new(outgoing))
+        .await
+        .unwrap();
     // Commit large changes, so that the manager produces more updates than the connection and its send queue can
     // buffer.
     for length in 0..600 {
         commit_change(cluster.raft(), |store| {
             let mut known = object::Cluster::clone(store.cluster().unwrap());
             known.trust = known.trust.trim_end().to_owned() + &"\n".repeat((16 << 10) + length);
-            Ok(Transaction { at: now(), writes: vec![Write::update(known.into())] })
+            Ok(Transaction {
+                at: now(),
+                writes: vec![Write::update(known.into())],
+            })
         })
         .await;
     }
     let mut messages = session.into_inner();
     let read = async { while messages.message().await.is_ok_and(|message| message.is_some()) {} };
     tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap();
-    let all = ConvergenceStatus { converged: true, waiting: Vec::new() };
+    let all = ConvergenceStatus {
+        converged: true,
+        waiting: Vec::new(),
+    };
     assert_eq!(
         cluster.wait_converged(TEST_TIMEOUT).await,
         all,
@@ -370,7 +491,10 @@ async fn changes_to_services_are_sent_to_node_in_batches() {
     for number in 0..50 {
         cluster.create_service(&format!("web{number}"), 0).await;
     }
-    assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged, "the last batch is sent");
+    assert!(
+        cluster.wait_converged(TEST_TIMEOUT).await.converged,
+        "the last batch is sent"
+    );
     let applied = journal.lock().unwrap().len() - before;
     // The manager sends at most one batch of updates per 100 ms. It may send one extra batch when the node registers.
     // Compute the allowed number of batches from the elapsed time, so that the test also passes on a slow machine.
@@ -387,13 +511,18 @@ async fn convergence_check_waits_for_slow_nodes_but_ignores_crashed_nodes() {
     let (quick, slow) = (Worker::join(&cluster).await, Worker::join(&cluster).await);
     quick.served().await;
     slow.served().await;
-    let all = ConvergenceStatus { converged: true, waiting: Vec::new() };
+    let all = ConvergenceStatus {
+        converged: true,
+        waiting: Vec::new(),
+    };
     assert_eq!(cluster.wait_converged(TEST_TIMEOUT).await, all);
 
     slow.network.hold(true);
     cluster.create_service("one", 0).await;
     cluster.wait_only_for(slow.node()).await;
-    let (later, ()) = tokio::join!(cluster.wait_converged(TEST_TIMEOUT), async { slow.network.hold(false) });
+    let (later, ()) = tokio::join!(cluster.wait_converged(TEST_TIMEOUT), async {
+        slow.network.hold(false);
+    });
     assert_eq!(later, all);
 
     slow.network.hold(true);
@@ -455,21 +584,35 @@ async fn only_task_keeps_its_traffic_while_health_check_has_retries_left() {
         .await;
     worker.runtime.set_healthy(true);
     let running = cluster.wait_running(1).await.remove(0);
-    let health = running.status.container.as_ref().map(|container| container.health);
-    assert_eq!((running.id, health, running.status.err.as_str()), (starting.id, Some(Health::Healthy), ""));
+    let health = running
+        .status
+        .container
+        .as_ref()
+        .map(|container| container.health);
+    assert_eq!(
+        (running.id, health, running.status.err.as_str()),
+        (starting.id, Some(Health::Healthy), "")
+    );
     assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && worker.network.serves(running.id));
 
     for _ in 0..3 {
         worker.runtime.set_healthy(false);
         let failing = wait_health(&cluster, Health::Failing).await;
-        assert_eq!((failing.status.state, failing.status.err.as_str()), (TaskState::Running, health_error));
+        assert_eq!(
+            (failing.status.state, failing.status.err.as_str()),
+            (TaskState::Running, health_error)
+        );
         assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && worker.network.serves(running.id));
         worker.runtime.set_healthy(true);
         let healthy = wait_health(&cluster, Health::Healthy).await;
         assert_eq!((healthy.id, healthy.status.err.as_str()), (running.id, ""));
         assert!(cluster.wait_converged(TEST_TIMEOUT).await.converged && worker.network.serves(running.id));
     }
-    assert_eq!(worker.runtime.log(running.id), ["prepare", "start"], "the task must not be restarted");
+    assert_eq!(
+        worker.runtime.log(running.id),
+        ["prepare", "start"],
+        "the task must not be restarted"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -483,7 +626,10 @@ async fn unhealthy_task_stops_receiving_traffic_and_is_replaced() {
     worker.runtime.set_healthy(false);
     let failed = cluster
         .wait("failed task", |store| {
-            store.task(first.id).filter(|task| task.status.state == TaskState::Failed).cloned()
+            store
+                .task(first.id)
+                .filter(|task| task.status.state == TaskState::Failed)
+                .cloned()
         })
         .await;
     let expected = "task: non-zero exit (143): unhealthy container (health check failed: probe)";
@@ -500,10 +646,17 @@ async fn task_that_never_becomes_healthy_fails_without_entering_running_state() 
     worker.runtime.set_health_check(check(2));
     cluster.create_service("web", 1).await;
     let failed = cluster.wait("failed task", |store| {
-        store.tasks().find(|task| task.status.state == TaskState::Failed).cloned()
+        store
+            .tasks()
+            .find(|task| task.status.state == TaskState::Failed)
+            .cloned()
     });
     let failed = failed.await;
-    assert!(failed.status.err.contains("unhealthy container"), "{}", failed.status.err);
+    assert!(
+        failed.status.err.contains("unhealthy container"),
+        "{}",
+        failed.status.err
+    );
     assert_eq!(failed.running_at, None);
 }
 

@@ -9,7 +9,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use fakes::{FakeNetwork, FakeRuntime};
 use mesh_agent::agent;
 use mesh_agent::handle::channel;
 use mesh_agent::host::node_description::Describer;
@@ -20,14 +19,6 @@ use mesh_agent::session::{self, CloseReason, NodeAddresses, SessionSettings, Ses
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::command::{
     InitCluster, JoinNode, Refusal, create_service, init_cluster, remove_node, remove_service,
-};
-use mesh_core::id::{ClusterId, NodeId, ServiceId};
-use mesh_core::label::DRAIN;
-use mesh_core::object::{ManagerStatus, NodeDescription, Task, TaskState};
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{
-    Availability, ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, NodeSpec, Placement, Resources,
-    RestartPolicy, Role, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use mesh_core::store::{Store, Transaction};
 use mesh_core::testing::scale_service;
@@ -41,6 +32,14 @@ use mesh_manager::forward::LeaderClient;
 use mesh_manager::manager::{Manager, Parts};
 use mesh_manager::rpc_services::certificates;
 use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_model::id::{ClusterId, NodeId, ServiceId};
+use mesh_model::label::DRAIN;
+use mesh_model::object::{ManagerStatus, NodeDescription, Task, TaskState};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{
+    Availability, ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, NodeSpec, Placement, Resources,
+    RestartPolicy, Role, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
+};
 use mesh_raft::{Raft, RaftConfig};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
@@ -54,6 +53,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
+
+use fakes::{FakeNetwork, FakeRuntime};
 
 /// Timeout for every wait in these tests. It is only reached when something is broken.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -105,7 +106,14 @@ impl Cluster {
         let raft = Raft::bootstrap(raft_config(&dir), first).await.unwrap();
         let trust = TrustBundle::single(authority.root().clone());
         let tls = ReloadableTls::new(&identity, trust.clone()).unwrap();
-        let mut made = Self { dir, addr, identity, trust, tls, manager: None };
+        let mut made = Self {
+            dir,
+            addr,
+            identity,
+            trust,
+            tls,
+            manager: None,
+        };
         made.serve(raft, listener);
         made
     }
@@ -127,11 +135,15 @@ impl Cluster {
             Manager::start(Parts {
                 raft,
                 transport: PeerTransport::default(),
-                own: LocalManager { raft_id: 1, addr: self.addr },
+                own: LocalManager {
+                    raft_id: 1,
+                    addr: self.addr,
+                },
                 tls: self.tls.clone(),
                 listener,
                 has_booted: false,
                 acme_dns_hook: None,
+                job_host: tokio::sync::watch::channel(None).1,
                 api: RemoteApi::default().routes(leader_client.clone()),
                 leader_client,
                 cluster,
@@ -157,7 +169,10 @@ impl Cluster {
             Role::Manager => &cluster.manager_token,
         };
         let root = TrustBundle::from_pem(&cluster.trust).unwrap().join_token_root();
-        JoinToken { root, secret: secret.expose().parse().unwrap() }
+        JoinToken {
+            root,
+            secret: secret.expose().parse().unwrap(),
+        }
     }
 
     pub fn node(&self) -> NodeId {
@@ -189,7 +204,10 @@ impl Cluster {
     }
 
     pub async fn remove_node(&self, id: NodeId) {
-        commit_change(self.raft(), |store| remove_node(store, id, true, &BTreeSet::from([1]), now())).await;
+        commit_change(self.raft(), |store| {
+            remove_node(store, id, true, &BTreeSet::from([1]), now())
+        })
+        .await;
     }
 
     pub fn join_client(&self, token: JoinToken) -> JoinClient {
@@ -198,8 +216,13 @@ impl Cluster {
     }
 
     pub async fn create_service(&self, name: &str, replicas: u32) -> ServiceId {
-        let (id, transaction) =
-            create_service(&self.raft().store(), service(name, replicas), now(), &mut SystemEntropy).unwrap();
+        let (id, transaction) = create_service(
+            &self.raft().store(),
+            service(name, replicas),
+            now(),
+            &mut SystemEntropy,
+        )
+        .unwrap();
         self.raft().propose(transaction).await.unwrap();
         id
     }
@@ -215,7 +238,14 @@ impl Cluster {
     /// Proposes two transactions that create a service with the same name. The store rejects the second, so the Raft
     /// log ends with a rejected entry.
     pub async fn conflict(&self) {
-        let create = || create_service(&self.raft().store(), service("twice", 0), now(), &mut SystemEntropy);
+        let create = || {
+            create_service(
+                &self.raft().store(),
+                service("twice", 0),
+                now(),
+                &mut SystemEntropy,
+            )
+        };
         let ((_, first), (_, second)) = (create().unwrap(), create().unwrap());
         self.raft().propose(first).await.unwrap();
         self.raft().propose(second).await.unwrap_err();
@@ -228,7 +258,13 @@ impl Cluster {
     /// Waits up to `timeout` for every node to apply the store's current state, and returns the convergence status.
     pub async fn wait_converged(&self, timeout: Duration) -> ConvergenceStatus {
         let index = self.raft().read().await.unwrap().index();
-        self.manager.as_ref().unwrap().convergence().clone().wait(index, index, timeout).await
+        self.manager
+            .as_ref()
+            .unwrap()
+            .convergence()
+            .clone()
+            .wait(index, index, timeout)
+            .await
     }
 
     /// Waits until every node except `node` has applied the store's current state. Panics on timeout, or if `node` is
@@ -243,7 +279,9 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, others_converged).await.expect("the other nodes should converge");
+        tokio::time::timeout(TEST_TIMEOUT, others_converged)
+            .await
+            .expect("the other nodes should converge");
     }
 
     /// Calls the closure `seen` with the store, now and after every commit, until the closure returns `Some`. Panics on
@@ -269,8 +307,11 @@ impl Cluster {
 
     pub async fn wait_running(&self, count: usize) -> Vec<Arc<Task>> {
         self.wait("running tasks", |store| {
-            let running: Vec<_> =
-                store.tasks().filter(|task| task.status.state == TaskState::Running).cloned().collect();
+            let running: Vec<_> = store
+                .tasks()
+                .filter(|task| task.status.state == TaskState::Running)
+                .cloned()
+                .collect();
             (running.len() == count).then_some(running)
         })
         .await
@@ -306,8 +347,14 @@ fn raft_config(dir: &TempDir) -> RaftConfig {
 pub fn issue(authority: &CertificateAuthority, node: NodeId, cluster: ClusterId) -> NodeIdentity {
     let csr = CertificateRequest::create().unwrap();
     let subject = (node, Role::Manager, cluster);
-    let certificate =
-        authority.issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY).unwrap();
+    let certificate = authority
+        .issue(
+            &csr.request_pem,
+            subject,
+            SystemTime::now(),
+            NODE_CERTIFICATE_VALIDITY,
+        )
+        .unwrap();
     NodeIdentity::new(&certificate, &csr.key_pem).unwrap()
 }
 
@@ -317,7 +364,10 @@ pub fn first(
     node: NodeId,
     addr: SocketAddr,
 ) -> Transaction {
-    let description = NodeDescription { hostname: "m1".into(), ..NodeDescription::default() };
+    let description = NodeDescription {
+        hostname: "m1".into(),
+        ..NodeDescription::default()
+    };
     let request = InitCluster {
         id: cluster,
         spec: ClusterSpec::default(),
@@ -329,7 +379,11 @@ pub fn first(
         unlock_key: SecretString::new(UnlockKey::new(&mut SystemEntropy).to_string()),
         node: JoinNode {
             id: node,
-            spec: NodeSpec { availability: Availability::Drain, role: Role::Manager, ..NodeSpec::default() },
+            spec: NodeSpec {
+                availability: Availability::Drain,
+                role: Role::Manager,
+                ..NodeSpec::default()
+            },
             description,
             addr: [192, 0, 2, 11].into(),
             data_path_addr: [192, 0, 2, 11].into(),
@@ -349,26 +403,32 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         labels: [(DRAIN.to_owned(), "1h".to_owned())].into(),
         mode: ServiceMode::Replicated { replicas },
         task: TaskSpec {
-            container: ContainerSpec { image: "mesh/whoami:1".into(), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                image: "mesh/whoami:1".into(),
+                ..ContainerSpec::default()
+            },
             resources: Resources::default(),
-            restart: RestartPolicy { delay: Duration::ZERO, ..RestartPolicy::default() },
+            restart: RestartPolicy {
+                delay: Duration::ZERO,
+                ..RestartPolicy::default()
+            },
             placement: Placement::default(),
             networks: Vec::new(),
             force_update: 0,
         },
         endpoint: EndpointSpec {
             mode: EndpointMode::Vip,
-            ports: vec![mesh_core::port::PublishedPort {
+            ports: vec![mesh_model::port::PublishedPort {
                 published: None,
-                target: mesh_core::port::Port::new(80).unwrap(),
-                protocol: mesh_core::port::Protocol::Tcp,
-                mode: mesh_core::port::PublishMode::Ingress,
+                target: mesh_model::port::Port::new(80).unwrap(),
+                protocol: mesh_model::port::Protocol::Tcp,
+                mode: mesh_model::port::PublishMode::Ingress,
             }],
         },
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
-        registry_login: mesh_core::secret::SecretString::default(),
-        spelling: mesh_core::spec::Spelling::default(),
+        registry_login: mesh_model::secret::SecretString::default(),
+        spelling: mesh_model::spec::Spelling::default(),
     }
 }
 
@@ -396,7 +456,10 @@ pub struct StoppedWorker {
 impl StoppedWorker {
     /// Gives the worker an empty disk. Deleting its state file would race with the stopped agent's last write.
     pub fn without_state(self) -> Self {
-        Self { dir: memory_dir(), ..self }
+        Self {
+            dir: memory_dir(),
+            ..self
+        }
     }
 
     pub async fn start(self) -> Worker {
@@ -432,12 +495,24 @@ impl Worker {
         let stopping = stop.clone();
         let network = FakeNetwork::new(runtime.journal());
         let (agent, inbox) = channel();
-        let facts = facts(admission.membership.node, "w1", admission.membership.data_path_addr);
+        let facts = facts(
+            admission.membership.node,
+            "w1",
+            admission.membership.data_path_addr,
+        );
         let file = SavedStateFile::new(dir.path().join("view"));
         let saved = file.load().unwrap();
-        agent::start(facts, Arc::new(runtime.clone()), None, network.clone(), file, inbox, stopping)
-            .await
-            .unwrap();
+        agent::start(
+            facts,
+            Arc::new(runtime.clone()),
+            None,
+            network.clone(),
+            file,
+            inbox,
+            stopping,
+        )
+        .await
+        .unwrap();
         let tls = ReloadableTls::new(&admission.identity, admission.trust.clone()).unwrap();
         let (image_channel, images) = watch::channel(None);
         let settings = SessionSettings {
@@ -456,7 +531,17 @@ impl Worker {
         let (end, ends) = watch::channel(None);
         let session =
             tokio::spawn(async move { session::keep(settings, &saved, managers, state_tx, ends).await });
-        Self { runtime, network, admission, dir, stop, end, session, state, images }
+        Self {
+            runtime,
+            network,
+            admission,
+            dir,
+            stop,
+            end,
+            session,
+            state,
+            images,
+        }
     }
 
     /// Simulates a daemon restart. The tasks keep running.
@@ -466,11 +551,23 @@ impl Worker {
 
     /// Shuts the daemon down gracefully, as SIGTERM does.
     pub async fn stop(self) -> StoppedWorker {
-        let Self { runtime, admission, dir, stop, end, session, .. } = self;
+        let Self {
+            runtime,
+            admission,
+            dir,
+            stop,
+            end,
+            session,
+            ..
+        } = self;
         end.send_replace(Some(CloseReason::Restart));
         session.await.unwrap();
         stop.cancel();
-        StoppedWorker { runtime, admission, dir }
+        StoppedWorker {
+            runtime,
+            admission,
+            dir,
+        }
     }
 
     /// Closes the worker's session with the manager, as if the node were leaving the cluster.

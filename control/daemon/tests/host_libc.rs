@@ -23,7 +23,12 @@ mod needs_root {
 
     /// Runs `program` with the module. `MESH_BIN` selects the directory of other binaries than those of this build.
     fn run(program: &str, arguments: &[&str]) -> Output {
-        let own = || Path::new(env!("CARGO_BIN_EXE_meshd")).parent().unwrap().to_owned();
+        let own = || {
+            Path::new(env!("CARGO_BIN_EXE_meshd"))
+                .parent()
+                .unwrap()
+                .to_owned()
+        };
         let binaries = std::env::var_os("MESH_BIN").map_or_else(own, PathBuf::from);
         let dir = tempfile::tempdir().unwrap();
         // meshd drops its privileges before the lookup.
@@ -31,7 +36,12 @@ mod needs_root {
         fs::write(dir.path().join("trap.c"), MODULE).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--net", "--uts", "sh", "-ec", MACHINE, "sh"]);
-        command.arg(binaries.join(program)).args(arguments).current_dir(dir.path()).output().unwrap()
+        command
+            .arg(binaries.join(program))
+            .args(arguments)
+            .current_dir(dir.path())
+            .output()
+            .unwrap()
     }
 
     fn resolve(name: &str) -> String {
@@ -57,8 +67,14 @@ mod needs_root {
 
     #[test]
     fn meshctl_resolves_without_host_modules() {
-        let output = run("meshctl", &["-H", "tcp://missing.test", "--cert-path", ".", "node", "ls"]);
+        let output = run(
+            "meshctl",
+            &["-H", "tcp://missing.test", "--cert-path", ".", "node", "ls"],
+        );
         assert_eq!(output.status.code(), Some(1), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("failed to lookup address"), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("failed to lookup address"),
+            "{output:?}"
+        );
     }
 }

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_core::command::{create_service, remove_node, update_node};
-use mesh_core::id::{NodeId, ServiceId};
-use mesh_core::spec::{NodeSpec, Role};
 use mesh_core::store::Store;
-use mesh_core::version::VersionRange;
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::spec::{NodeSpec, Role};
+use mesh_model::version::VersionRange;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use meshd::manager_lifecycle::{ManagerPhase, QuorumImpact};
@@ -26,7 +26,9 @@ async fn create(node: &Node, name: &str) -> ServiceId {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_node_learns_cluster_version() {
     let manager = Node::bootstrap().await;
-    let joined = Node::apply(&manager, Role::Worker, SocketAddr::from(([127, 0, 0, 1], 2377))).await.unwrap();
+    let joined = Node::apply(&manager, Role::Worker, SocketAddr::from(([127, 0, 0, 1], 2377)))
+        .await
+        .unwrap();
     assert_eq!(joined.membership.cluster_version, VersionRange::SUPPORTED.max);
 }
 
@@ -37,7 +39,8 @@ async fn joined_managers_become_voters_and_replicate_store() {
     let service = create(&nodes[0], "web").await;
     for node in &nodes {
         node.wait_voters(&ids).await;
-        node.wait("service", |store| store.service(service).map(drop)).await;
+        node.wait("service", |store| store.service(service).map(drop))
+            .await;
         node.served().await;
     }
     let store = nodes[2].store();
@@ -55,11 +58,19 @@ async fn leader_transfers_leadership_on_stop_and_catches_up_after_restart() {
     let [first, second, third] = three_managers().await;
     let stopped = first.stop().await;
     // The leader transferred leadership before stopping, so there is no wait for an election timeout.
-    assert!([&second, &third].iter().any(|node| node.raft().status().borrow().leader.is_some()));
+    assert!(
+        [&second, &third]
+            .iter()
+            .any(|node| node.raft().status().borrow().leader.is_some())
+    );
     let service = create(leader(&[&second, &third]).await, "web").await;
     let first = stopped.start().await;
     first.wait_until_manager().await;
-    first.wait("service created during the restart", |store| store.service(service).map(drop)).await;
+    first
+        .wait("service created during the restart", |store| {
+            store.service(service).map(drop)
+        })
+        .await;
     first.served().await;
 }
 
@@ -92,12 +103,18 @@ async fn interrupted_manager_join_resumes_after_restart() {
 async fn manager_removed_from_raft_rejoins_with_new_id() {
     let [first, second, third] = three_managers().await;
     let gone = third.raft_id();
-    first.raft().change_members(mesh_raft::MemberChange::Remove { id: gone }).await.unwrap();
+    first
+        .raft()
+        .change_members(mesh_raft::MemberChange::Remove { id: gone })
+        .await
+        .unwrap();
     let mut membership_file = third.membership_file.watch();
     let drawn = membership_file.wait_for(|now| now.raft_id.is_some_and(|id| id != gone));
     drop(tokio::time::timeout(TEST_TIMEOUT, drawn).await.unwrap().unwrap());
     third.wait_until_manager().await;
-    first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
+    first
+        .wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +145,9 @@ async fn quorum_impact_is_correct_right_after_leadership_transfer() {
 async fn force_new_cluster_keeps_services_and_tokens() {
     let [first, second, third] = three_managers().await;
     let service = create(&first, "web").await;
-    third.wait("service", |store| store.service(service).map(drop)).await;
+    third
+        .wait("service", |store| store.service(service).map(drop))
+        .await;
     let tokens = |node: &Node| [Role::Worker, Role::Manager].map(|role| node.token(role).to_string());
     let before = tokens(&first);
     drop((first.stop().await, second.stop().await));
@@ -140,8 +159,12 @@ async fn force_new_cluster_keeps_services_and_tokens() {
     third.wait_voters(&[third.raft_id()]).await;
     assert!(third.store().service(service).is_some());
     assert_eq!(tokens(&third), before);
-    let managers: Vec<_> =
-        third.store().nodes().filter(|node| node.manager.is_some()).map(|node| node.id).collect();
+    let managers: Vec<_> = third
+        .store()
+        .nodes()
+        .filter(|node| node.manager.is_some())
+        .map(|node| node.id)
+        .collect();
     assert_eq!(managers, [third.node()]);
     // The recovered cluster accepts new managers.
     let fourth = Node::join(&third, Role::Manager).await;
@@ -201,7 +224,10 @@ async fn leader_contacts_nodes_that_know_only_stale_manager_addresses() {
     let last = Node::join_at(first, Role::Manager, at(3)).await;
     last.wait_until_manager().await;
     set_role_of(first, away[0].node(), Role::Worker).await;
-    last.wait("demotion", |store| store.node(away[0].node())?.manager.is_none().then_some(())).await;
+    last.wait("demotion", |store| {
+        store.node(away[0].node())?.manager.is_none().then_some(())
+    })
+    .await;
     for old in &old_managers {
         old.lifecycle.depart().await;
     }
@@ -223,7 +249,10 @@ async fn unreachable_node_cannot_join_as_manager() {
         let free = tokio::net::TcpListener::bind(own_loopback(0)).await.unwrap();
         free.local_addr().unwrap()
     };
-    let refused = Node::apply(&first, Role::Manager, closed).await.unwrap_err().to_string();
+    let refused = Node::apply(&first, Role::Manager, closed)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         refused.contains(&format!("manager could not be added: cannot connect to {closed}")),
         "{refused}"
@@ -270,11 +299,22 @@ async fn shutdown_does_not_hang_if_node_is_demoted_while_leaving_cluster() {
     let [first, second, third] = three_managers().await;
     let mut membership_file = second.membership_file.watch();
     set_role(&first, &second, Role::Worker).await;
-    drop(membership_file.wait_for(|now| now.role == Role::Worker).await.unwrap());
+    drop(
+        membership_file
+            .wait_for(|now| now.role == Role::Worker)
+            .await
+            .unwrap(),
+    );
     second.membership_file.close().await;
     first.wait_voters(&[first.raft_id(), third.raft_id()]).await;
-    second.wait_phase("stopped manager", |phase| matches!(phase, ManagerPhase::None)).await;
-    drop(tokio::time::timeout(TEST_TIMEOUT, second.stop()).await.expect("the node should shut down"));
+    second
+        .wait_phase("stopped manager", |phase| matches!(phase, ManagerPhase::None))
+        .await;
+    drop(
+        tokio::time::timeout(TEST_TIMEOUT, second.stop())
+            .await
+            .expect("the node should shut down"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,7 +334,10 @@ async fn removing_manager_node_also_removes_it_from_raft_voters() {
     let gone = third.stop().await;
     let id = gone.node();
     let reachable_ids = [first.raft_id(), second.raft_id()].into();
-    commit_change(&first.raft(), |store| remove_node(store, id, true, &reachable_ids, now())).await;
+    commit_change(&first.raft(), |store| {
+        remove_node(store, id, true, &reachable_ids, now())
+    })
+    .await;
     first.wait_voters(&[first.raft_id(), second.raft_id()]).await;
     drop(gone);
 }
@@ -310,8 +353,13 @@ async fn corrupt_raft_state_is_kept_if_other_managers_have_no_quorum() {
     std::fs::write(&file, "nothing that raft wrote").unwrap();
     let second = stopped.start().await;
     let phase = second.lifecycle.phase().borrow().clone();
-    let ManagerPhase::Failed { error } = phase else { panic!("corrupt Raft state must fail the manager") };
-    assert!(error.contains("state.redb") && error.contains("--force-new-cluster"), "{error}");
+    let ManagerPhase::Failed { error } = phase else {
+        panic!("corrupt Raft state must fail the manager")
+    };
+    assert!(
+        error.contains("state.redb") && error.contains("--force-new-cluster"),
+        "{error}"
+    );
     assert_eq!(std::fs::read_to_string(file).unwrap(), "nothing that raft wrote");
 }
 
@@ -324,7 +372,9 @@ async fn manager_without_raft_state_rejoins_with_new_id() {
     let third = stopped.start().await;
     third.wait_until_manager().await;
     assert_ne!(third.raft_id(), lost);
-    first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
+    first
+        .wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()])
+        .await;
     assert!(first.raft().members().borrow().is_removed(lost));
 }
 
@@ -350,8 +400,14 @@ async fn manager_restored_from_stale_backup_gets_new_raft_id() {
     second.wait_until_manager().await;
     let first = first.stop().await.restore(single_manager_backup).start().await;
     first.wait_until_manager().await;
-    third.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
-    assert!(old_ids.iter().all(|number| third.raft().members().borrow().is_removed(*number)));
+    third
+        .wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()])
+        .await;
+    assert!(
+        old_ids
+            .iter()
+            .all(|number| third.raft().members().borrow().is_removed(*number))
+    );
 }
 
 #[tokio::test]
@@ -359,13 +415,19 @@ async fn sole_manager_starts_with_a_delay_after_restore_from_backup() {
     let stopped = Node::bootstrap().await.stop().await;
     let copy = stopped.copy();
     let first = stopped.restore(copy).start().await;
-    assert!(matches!(*first.lifecycle.phase().borrow(), ManagerPhase::Failed { .. }));
+    assert!(matches!(
+        *first.lifecycle.phase().borrow(),
+        ManagerPhase::Failed { .. }
+    ));
     // A manager that was restored from a backup waits 10 s for other managers. Advance tokio's clock to skip most of
     // that wait.
     tokio::time::pause();
     tokio::time::sleep(Duration::from_secs(9)).await;
     tokio::time::resume();
-    assert!(matches!(*first.lifecycle.phase().borrow(), ManagerPhase::Failed { .. }));
+    assert!(matches!(
+        *first.lifecycle.phase().borrow(),
+        ManagerPhase::Failed { .. }
+    ));
     first.wait_until_manager().await;
     first.leads().await;
     create(&first, "web").await;
@@ -381,13 +443,20 @@ async fn manager_cannot_start_until_its_port_is_free() {
     let taken = tokio::net::TcpListener::bind(addr).await.unwrap();
     let third = stopped.start().await;
     let phase = third.lifecycle.phase().borrow().clone();
-    let ManagerPhase::Failed { error } = phase else { panic!("a port conflict must fail the manager") };
+    let ManagerPhase::Failed { error } = phase else {
+        panic!("a port conflict must fail the manager")
+    };
     let holder = format!("(process {})", std::process::id());
-    assert!(error.contains(&holder) && error.contains(&addr.to_string()), "{error}");
+    assert!(
+        error.contains(&holder) && error.contains(&addr.to_string()),
+        "{error}"
+    );
     third.open_not_at(Some(addr)).await;
     drop(taken);
     third.wait_until_manager().await;
-    first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
+    first
+        .wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -402,11 +471,16 @@ async fn other_managers_learn_the_new_address_of_a_manager() {
             (manager.addr == addr).then_some(())
         })
         .await;
-    first.wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()]).await;
+    first
+        .wait_voters(&[first.raft_id(), second.raft_id(), third.raft_id()])
+        .await;
     // Wait for the follower too, because it applies the change later than the leader.
     let mut members = second.raft().members();
     let learned = members.wait_for(|members| members.get(third.raft_id()).unwrap().addr == Some(addr));
-    tokio::time::timeout(TEST_TIMEOUT, learned).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, learned)
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 /// Changes a node's desired role, as `node promote` and `node demote` do.
@@ -417,8 +491,14 @@ async fn set_role(leader: &Node, node: &Node, role: Role) {
 async fn set_role_of(leader: &Node, node: NodeId, role: Role) {
     commit_change(&leader.raft(), |store| {
         let known = store.node(node).unwrap();
-        let spec = NodeSpec { role, ..known.spec.clone() };
-        let reachable = store.nodes().filter_map(|node| Some(node.manager.as_ref()?.raft_id)).collect();
+        let spec = NodeSpec {
+            role,
+            ..known.spec.clone()
+        };
+        let reachable = store
+            .nodes()
+            .filter_map(|node| Some(node.manager.as_ref()?.raft_id))
+            .collect();
         update_node(store, known.id, known.meta.version, spec, &reachable, now())
     })
     .await;

@@ -13,10 +13,10 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use mesh_api_server::remote_api::RemoteRouters;
 use mesh_core::command::create_service;
-use mesh_core::id::TaskId;
-use mesh_core::object::{NodeState, TaskState};
-use mesh_core::spec::Role;
 use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, TrafficClass};
+use mesh_model::id::TaskId;
+use mesh_model::object::{NodeState, TaskState};
+use mesh_model::spec::Role;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use tokio::sync::mpsc;
@@ -35,7 +35,9 @@ async fn create(by: &Node, name: &str, replicas: u32) {
 /// Waits until the store of node `by` has exactly `count` running tasks, and returns their IDs.
 async fn running(by: &Node, count: usize) -> Vec<TaskId> {
     by.wait("running tasks", |store| {
-        let running = store.tasks().filter(|task| task.status.state == TaskState::Running);
+        let running = store
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Running);
         let running: Vec<TaskId> = running.map(|task| task.id).collect();
         (running.len() == count).then_some(running)
     })
@@ -65,14 +67,21 @@ fn api_request(method: &str, path: &str, body: Body) -> Request {
 }
 
 async fn pass(by: &Node, request: Request) -> Result<Response, ForwardError> {
-    match by.leader_client().forward(TrafficClass::Users, request, None).await? {
+    match by
+        .leader_client()
+        .forward(TrafficClass::Users, request, None)
+        .await?
+    {
         Forwarded::Answered(response) => Ok(response),
         Forwarded::Local(_) => panic!("a follower must forward the request"),
     }
 }
 
 fn routers() -> RemoteRouters {
-    RemoteRouters { cluster: api(), node: api() }
+    RemoteRouters {
+        cluster: api(),
+        node: api(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,8 +94,13 @@ async fn forwarded_request_and_response_are_streamed_with_trailers() {
         let (frames, body) = mpsc::channel(1);
         let body = Body::new(StreamBody::new(ReceiverStream::new(body)));
         let part = Bytes::from(vec![7; 1 << 20]);
-        frames.send(Ok::<_, std::io::Error>(Frame::data(part.clone()))).await.unwrap();
-        let response = pass(follower, api_request("POST", "/services/create", body)).await.unwrap();
+        frames
+            .send(Ok::<_, std::io::Error>(Frame::data(part.clone())))
+            .await
+            .unwrap();
+        let response = pass(follower, api_request("POST", "/services/create", body))
+            .await
+            .unwrap();
         let mut body = response.into_body();
         let read = body.frame().await.unwrap().unwrap().into_data().unwrap().len();
         // Drop the follower's cached connection to the leader. The request in flight must not be interrupted.
@@ -111,8 +125,11 @@ async fn leader_serves_local_requests_but_refuses_forwarded_swarm_leave() {
     let [first, second, _third] = three_managers().await;
     first.api.set(Some(routers()));
     let request = api_request("POST", "/services/create", Body::from("mine"));
-    let Forwarded::Local(request) =
-        first.leader_client().forward(TrafficClass::Users, request, None).await.unwrap()
+    let Forwarded::Local(request) = first
+        .leader_client()
+        .forward(TrafficClass::Users, request, None)
+        .await
+        .unwrap()
     else {
         panic!("the leader must handle the request locally")
     };
@@ -120,7 +137,9 @@ async fn leader_serves_local_requests_but_refuses_forwarded_swarm_leave() {
     assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "mine");
     // The leader must refuse a forwarded `/swarm/leave`. Serving it would make the leader leave the cluster, instead of
     // the node that forwarded the request.
-    let refused = pass(&second, api_request("POST", "/swarm/leave", Body::empty())).await.unwrap();
+    let refused = pass(&second, api_request("POST", "/swarm/leave", Body::empty()))
+        .await
+        .unwrap();
     assert_eq!(refused.status(), StatusCode::NOT_FOUND);
 }
 
@@ -130,24 +149,45 @@ async fn forwarded_requests_fail_without_retry_when_leader_stops() {
     for node in [&first, &second, &third] {
         node.api.set(Some(routers()));
     }
-    let response = pass(&second, api_request("GET", "/services/endless", Body::empty())).await.unwrap();
+    let response = pass(&second, api_request("GET", "/services/endless", Body::empty()))
+        .await
+        .unwrap();
     let mut endless = response.into_body();
-    assert_eq!(endless.frame().await.unwrap().unwrap().into_data().unwrap(), "first");
+    assert_eq!(
+        endless.frame().await.unwrap().unwrap().into_data().unwrap(),
+        "first"
+    );
     let leader_client = second.leader_client();
     let silent = tokio::spawn(async move {
         leader_client
-            .forward(TrafficClass::Users, api_request("GET", "/services/silent", Body::empty()), None)
+            .forward(
+                TrafficClass::Users,
+                api_request("GET", "/services/silent", Body::empty()),
+                None,
+            )
             .await
     });
     let stopped = first.stop().await;
-    timeout(TEST_TIMEOUT, endless.frame()).await.unwrap().unwrap().unwrap_err();
+    timeout(TEST_TIMEOUT, endless.frame())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap_err();
     let silent = timeout(TEST_TIMEOUT, silent).await.unwrap().unwrap();
     assert_eq!(silent.unwrap_err(), ForwardError::Broken);
     // Requests that are sent after the failover must reach the newly elected leader.
     let leader = leader(&[&second, &third]).await;
-    let follower = if leader.node() == second.node() { &third } else { &second };
-    let response =
-        pass(follower, api_request("POST", "/services/create", Body::from("again"))).await.unwrap();
+    let follower = if leader.node() == second.node() {
+        &third
+    } else {
+        &second
+    };
+    let response = pass(
+        follower,
+        api_request("POST", "/services/create", Body::from("again")),
+    )
+    .await
+    .unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "again");
     drop(stopped);
 }
@@ -156,7 +196,11 @@ async fn forwarded_requests_fail_without_retry_when_leader_stops() {
 async fn forwarded_api_request_fails_promptly_if_there_is_no_leader() {
     let [first, second, third] = three_managers().await;
     drop((first.stop().await, second.stop().await));
-    third.wait_role("loss of the leader", |state| !state.is_leader() && state.leader.is_none()).await;
+    third
+        .wait_role("loss of the leader", |state| {
+            !state.is_leader() && state.leader.is_none()
+        })
+        .await;
     let result = timeout(
         Duration::from_secs(10),
         pass(&third, api_request("POST", "/services/create", Body::empty())),
@@ -176,11 +220,17 @@ async fn agent_resumes_session_on_another_manager_without_full_resync() {
         let at = up.iter().position(|node| node.addr() == manager).unwrap();
         let stopped = up.remove(at).stop().await;
         let (_, resumed) = worker.open_not_at(Some(manager)).await;
-        assert!(resumed, "the worker must resume its session without a full resync");
+        assert!(
+            resumed,
+            "the worker must resume its session without a full resync"
+        );
         let back = stopped.start().await;
         back.wait_until_manager().await;
         let (_, resumed) = back.open().await;
-        assert!(resumed, "a restarted daemon must resume its session without a full resync");
+        assert!(
+            resumed,
+            "a restarted daemon must resume its session without a full resync"
+        );
         up.push(back);
     }
     // Check that the cluster still schedules and runs new tasks now that the managers have been restarted.
@@ -200,8 +250,10 @@ async fn task_failure_during_quorum_loss_is_reported_to_next_leader() {
         .await;
     create(&first, "web", 8).await;
     let tasks = running(&first, 8).await;
-    let own: Vec<TaskId> =
-        tasks.into_iter().filter(|id| first.store().task(*id).unwrap().node == Some(worker.node())).collect();
+    let own: Vec<TaskId> = tasks
+        .into_iter()
+        .filter(|id| first.store().task(*id).unwrap().node == Some(worker.node()))
+        .collect();
     assert!(!own.is_empty(), "the worker should run some of the eight tasks");
     let stopped = (first.stop().await, second.stop().await);
     for id in &own {
@@ -211,7 +263,10 @@ async fn task_failure_during_quorum_loss_is_reported_to_next_leader() {
     for id in own {
         first
             .wait("report of the task that failed during the outage", |store| {
-                store.task(id).filter(|task| task.status.state == TaskState::Failed).map(drop)
+                store
+                    .task(id)
+                    .filter(|task| task.status.state == TaskState::Failed)
+                    .map(drop)
             })
             .await;
     }

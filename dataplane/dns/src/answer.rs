@@ -20,13 +20,19 @@ pub fn authoritative(answer: &Answer<'_>, name: &Name) -> Option<Message> {
     message.metadata.authoritative = true;
     match answer {
         Answer::Addresses(list) => message.answers.extend(list.iter().map(|ip| address((name, ip)))),
-        Answer::Pointer(host) => message.answers.push(record(name, RData::PTR(PTR(Name::clone(host))))),
+        Answer::Pointer(host) => message
+            .answers
+            .push(record(name, RData::PTR(PTR(Name::clone(host))))),
         Answer::Listeners(listeners) => {
             // Give every SRV record priority 0 and weight 1, so that clients choose evenly among the targets.
             let data = |at: &Listener<'_>| RData::SRV(SRV::new(0, 1, at.port, at.host.clone()));
-            message.answers.extend(listeners.iter().map(|listener| record(name, data(listener))));
-            let mut hosts: Vec<_> =
-                listeners.iter().map(|listener| (listener.host, listener.address)).collect();
+            message
+                .answers
+                .extend(listeners.iter().map(|listener| record(name, data(listener))));
+            let mut hosts: Vec<_> = listeners
+                .iter()
+                .map(|listener| (listener.host, listener.address))
+                .collect();
             hosts.dedup();
             message.additionals.extend(hosts.into_iter().map(address));
         }

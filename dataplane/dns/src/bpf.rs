@@ -21,10 +21,19 @@ pub fn open_read_only(path: &Path) -> Result<Map, MapError> {
         file_flags: u32,
     }
     let fd = path.with_nix_path(|path| {
-        let attributes = Attributes { pathname: path.as_ptr() as u64, bpf_fd: 0, file_flags: BPF_F_RDONLY };
+        let attributes = Attributes {
+            pathname: path.as_ptr() as u64,
+            bpf_fd: 0,
+            file_flags: BPF_F_RDONLY,
+        };
         // SAFETY: `attributes` has the layout of `bpf_attr` for this command. It and `path` outlive the call.
         Errno::result(unsafe {
-            libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of::<Attributes>())
+            libc::syscall(
+                libc::SYS_bpf,
+                BPF_OBJ_GET,
+                &raw const attributes,
+                size_of::<Attributes>(),
+            )
         })
     });
     let fd = RawFd::try_from(fd.flatten().map_err(io::Error::from)?).map_err(io::Error::other)?;
@@ -44,7 +53,10 @@ impl ReadSections {
     pub fn open(directory: &Path) -> Result<Self, MapError> {
         let array: PerCpuArray<_, u64> = open_read_only(&directory.join(map::READ_SECTIONS))?.try_into()?;
         let map = array.map().fd().as_fd().try_clone_to_owned()?;
-        Ok(Self { map, possible_cpus: aya::util::nr_cpus().map_err(|(_, error)| error)? })
+        Ok(Self {
+            map,
+            possible_cpus: aya::util::nr_cpus().map_err(|(_, error)| error)?,
+        })
     }
 
     /// See [`map::wait_for_readers`].
@@ -71,7 +83,12 @@ impl ReadSections {
         // SAFETY: `attributes` has the layout of `bpf_attr` for this command. aya has checked the map's type and sizes,
         // so the kernel reads one `u32` and writes one `u64` for each possible CPU.
         Errno::result(unsafe {
-            libc::syscall(libc::SYS_bpf, BPF_MAP_LOOKUP_ELEM, &raw const attributes, size_of::<Attributes>())
+            libc::syscall(
+                libc::SYS_bpf,
+                BPF_MAP_LOOKUP_ELEM,
+                &raw const attributes,
+                size_of::<Attributes>(),
+            )
         })?;
         Ok(counters)
     }

@@ -27,13 +27,17 @@ impl DnsControl {
     /// Connects to the control socket at `control`. Fails if no server responds there, or if the server uses a
     /// different protocol version.
     pub async fn connect(control: &Path) -> Result<Self, Error> {
-        Ok(Self { helper: Connection::connect(control).await? })
+        Ok(Self {
+            helper: Connection::connect(control).await?,
+        })
     }
 
     /// Sends a DNS table and waits until the server uses that table for all new queries. After the first table on a
     /// connection, only the changes are sent. Fails if the server does not acknowledge the table's version.
     pub async fn publish(&self, table: &Table) -> Result<Published, Error> {
-        self.helper.send_table(table.version, Arc::new(table.clone())).await
+        self.helper
+            .send_table(table.version, Arc::new(table.clone()))
+            .await
     }
 
     /// Fetches the server's query counters and table size.
@@ -47,9 +51,11 @@ impl DnsControl {
     /// Fetches up to 16 tasks that have recently exceeded a DNS limit.
     pub async fn limited_tasks(&self) -> Result<Vec<LimitedTask>, Error> {
         match self.helper.request(&Command::Limited).await? {
-            CommandReply::Limited(tasks) => {
-                Ok(tasks.into_iter().take(REPORTED_MAX).map(LimitedTask::sanitized).collect())
-            }
+            CommandReply::Limited(tasks) => Ok(tasks
+                .into_iter()
+                .take(REPORTED_MAX)
+                .map(LimitedTask::sanitized)
+                .collect()),
             _ => Err(Error::Unexpected),
         }
     }

@@ -22,7 +22,9 @@ fn client(name: &str) -> IpAddr {
     if name == "node" {
         return NODE.into();
     }
-    let names = ["front", "back", "both", "internal", "nowhere", "ndots", "search", "unknown"];
+    let names = [
+        "front", "back", "both", "internal", "nowhere", "ndots", "search", "unknown",
+    ];
     let index = names.iter().position(|known| *known == name).unwrap();
     Ipv4Addr::new(198, 18, 0, u8::try_from(index + 1).unwrap()).into()
 }
@@ -59,7 +61,10 @@ fn show(bytes: &[u8], asked: &Message) -> String {
         (ID, MessageType::Response, asked.metadata.op_code)
     );
     if let Some(query) = message.queries.first() {
-        assert!(query == &asked.queries[0] && query.name.eq_case(&asked.queries[0].name), "{query}");
+        assert!(
+            query == &asked.queries[0] && query.name.eq_case(&asked.queries[0].name),
+            "{query}"
+        );
     }
     let mut text = format!("  {}", code_text(head.response_code));
     let flags = [
@@ -71,7 +76,10 @@ fn show(bytes: &[u8], asked: &Message) -> String {
         (head.checking_disabled, "cd"),
         (message.queries.is_empty(), "without the question"),
     ];
-    flags.iter().filter(|(set, _)| *set).for_each(|(_, flag)| write!(text, " {flag}").unwrap());
+    flags
+        .iter()
+        .filter(|(set, _)| *set)
+        .for_each(|(_, flag)| write!(text, " {flag}").unwrap());
     if let Some(edns) = &message.edns {
         let dnssec = if edns.flags().dnssec_ok { " do" } else { "" };
         write!(text, " edns{} {}{dnssec}", edns.version(), edns.max_payload()).unwrap();
@@ -100,14 +108,32 @@ fn show(bytes: &[u8], asked: &Message) -> String {
 #[test]
 fn responses_match_golden_file() {
     let mut table = table();
-    let many = (1..=100).map(|last| Ipv4Addr::new(10, 0, 1, last).into()).collect();
-    let many = NameTarget { kind: NameKind::Service, addresses: many };
-    table.zones.get_mut(&0x1001).unwrap().names.insert("many".to_owned(), many);
-    let published = NameTarget { kind: NameKind::Service, addresses: vec![[192, 0, 2, 11].into()] };
+    let many = (1..=100)
+        .map(|last| Ipv4Addr::new(10, 0, 1, last).into())
+        .collect();
+    let many = NameTarget::new(NameKind::Service, many);
+    table
+        .zones
+        .get_mut(&0x1001)
+        .unwrap()
+        .names
+        .insert("many".to_owned(), many);
+    let published = NameTarget::new(NameKind::Service, vec![[192, 0, 2, 11].into()]);
     let names = vec![("web".to_owned(), published)].into();
-    let ingress = Zone { network: "ingress".to_owned(), exclusive: true, names, ..Zone::default() };
+    let ingress = Zone {
+        network: "ingress".to_owned(),
+        exclusive: true,
+        names,
+        ..Zone::default()
+    };
     table.zones.insert(NODE_ZONE, ingress);
-    table.clients.insert(NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
+    table.clients.insert(
+        NODE,
+        Client {
+            zones: vec![NODE_ZONE],
+            ..Client::default()
+        },
+    );
     let resolver = Resolver::default();
     resolver.publish(&table);
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/conformance.txt");
@@ -115,8 +141,14 @@ fn responses_match_golden_file() {
     let mut text = String::new();
     for line in expected.lines().filter(|line| !line.starts_with(' ')) {
         let words: Vec<&str> = line.split(' ').collect();
-        let [sender, transport, name, ref rest @ ..] = words[..] else { panic!("{line}") };
-        let transport = if transport == "tcp" { Transport::Tcp } else { Transport::Udp };
+        let [sender, transport, name, ref rest @ ..] = words[..] else {
+            panic!("{line}")
+        };
+        let transport = if transport == "tcp" {
+            Transport::Tcp
+        } else {
+            Transport::Udp
+        };
         let asked = question(name, rest);
         let packet = asked.to_vec().unwrap();
         writeln!(text, "{line}").unwrap();
@@ -132,7 +164,10 @@ fn responses_match_golden_file() {
     }
     assert!(expected.lines().filter(|line| !line.starts_with(' ')).count() >= 60);
     for (actual, wanted) in text.lines().zip(expected.lines()) {
-        assert_eq!(actual, wanted, "{path} differs; run with MESH_BLESS=1 to regenerate it");
+        assert_eq!(
+            actual, wanted,
+            "{path} differs; run with MESH_BLESS=1 to regenerate it"
+        );
     }
     assert_eq!(text.len(), expected.len());
 }

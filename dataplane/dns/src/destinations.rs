@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record};
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 
 /// Maximum number of resolved addresses that are kept per service. At the limit, the older half is evicted.
 const ADDRESSES_MAX: usize = 2048;
@@ -43,7 +43,9 @@ impl DestinationNames {
     pub(crate) fn sanitized(mut self) -> Self {
         let is_name = |name: &String| {
             name.len() <= Name::MAX_LENGTH
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         };
         for names in &mut self.names {
             names.truncate(NAMES_MAX);
@@ -102,7 +104,11 @@ impl Service {
 
     /// Returns the sorted names that the service has looked up in order to connect to `address`.
     fn names_of(&self, address: IpAddr) -> Option<Vec<String>> {
-        let mut names = self.newer.get(&address).or_else(|| self.older.get(&address))?.clone();
+        let mut names = self
+            .newer
+            .get(&address)
+            .or_else(|| self.older.get(&address))?
+            .clone();
         for (name, target) in &self.referrals {
             if target.as_ref().is_some_and(|target| names.contains(target)) && !names.contains(name) {
                 names.push(name.clone());
@@ -129,15 +135,23 @@ pub(crate) fn usable_records(answer: &Message) -> impl Iterator<Item = &Record> 
         let mut records = answer.answers.iter().take(REFERRALS_MAX);
         records.any(|record| matches!(&record.data, RData::SRV(srv) if srv.target == extra.name))
     };
-    answer.answers.iter().chain(answer.additionals.iter().filter(is_target))
+    answer
+        .answers
+        .iter()
+        .chain(answer.additionals.iter().filter(is_target))
 }
 
 /// Returns `name` in lower case and without the trailing dot, or `None` if it is not a host name.
 fn host_name(name: &Name) -> Option<String> {
-    let is_valid =
-        |label: &[u8]| label.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
-    let text =
-        name.iter().all(is_valid).then(|| name.to_ascii().trim_end_matches('.').to_ascii_lowercase())?;
+    let is_valid = |label: &[u8]| {
+        label
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+    };
+    let text = name
+        .iter()
+        .all(is_valid)
+        .then(|| name.to_ascii().trim_end_matches('.').to_ascii_lowercase())?;
     (!text.is_empty() && text.parse::<IpAddr>().is_err()).then_some(text)
 }
 
@@ -145,7 +159,8 @@ impl Services {
     fn touch(&mut self, service: &str) -> &mut Service {
         if self.by_name.len() >= SERVICES_MAX && !self.by_name.contains_key(service) {
             let oldest = self.by_name.values().map(|service| service.last_used).min();
-            self.by_name.retain(|_, service| Some(service.last_used) != oldest);
+            self.by_name
+                .retain(|_, service| Some(service.last_used) != oldest);
         }
         self.queries += 1;
         let service = self.by_name.entry(service.to_owned()).or_default();
@@ -155,10 +170,6 @@ impl Services {
 }
 
 impl Destinations {
-    fn lock(&self) -> MutexGuard<'_, Services> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that `service` has resolved `name` to the addresses in `answer`. If `answer` is an error and `name`
     /// has a single label, as a service name does, counts a failed query instead.
     pub fn record(&self, service: &str, name: &Name, answer: &Message) {
@@ -169,16 +180,20 @@ impl Destinations {
             return;
         }
         let Some(name) = host_name(name) else { return };
-        let mut services = self.lock();
+        let mut services = self.0.lock();
         let state = services.touch(service);
         state.record_referrals(&name, answer);
         let Service { newer, older, .. } = state;
         for record in usable_records(answer) {
-            let Some(address) = record.data.ip_addr() else { continue };
+            let Some(address) = record.data.ip_addr() else {
+                continue;
+            };
             if newer.len() >= ADDRESSES_MAX / 2 && !newer.contains_key(&address) {
                 *older = std::mem::take(newer);
             }
-            let names = newer.entry(address).or_insert_with(|| older.remove(&address).unwrap_or_default());
+            let names = newer
+                .entry(address)
+                .or_insert_with(|| older.remove(&address).unwrap_or_default());
             if names.last() != Some(&name) {
                 names.retain(|known| *known != name);
                 names.drain(..names.len().saturating_sub(NAMES_MAX - 1));
@@ -190,7 +205,7 @@ impl Destinations {
     /// Records that `service` sent a query for `name` and that the query failed. See [`DestinationNames::failed`].
     pub fn record_failure(&self, service: &str, name: &Name) {
         let Some(name) = host_name(name) else { return };
-        let mut services = self.lock();
+        let mut services = self.0.lock();
         let failed = &mut services.touch(service).failed;
         if failed.len() < FAILED_MAX || failed.contains_key(&name) {
             *failed.entry(name).or_default() += 1;
@@ -200,13 +215,18 @@ impl Destinations {
     /// Returns the recorded names for each (service, address) pair in `wanted`. Also returns and clears the counts of
     /// failed queries.
     pub fn take(&self, wanted: &[(String, IpAddr)]) -> DestinationNames {
-        let mut services = self.lock();
+        let mut services = self.0.lock();
         let names = |(service, address): &(String, IpAddr)| services.by_name.get(service)?.names_of(*address);
         let names = wanted.iter().map(|key| names(key).unwrap_or_default()).collect();
         let failed = services.by_name.iter_mut().flat_map(|(service, state)| {
-            std::mem::take(&mut state.failed).into_iter().map(|(name, count)| (service.clone(), name, count))
+            std::mem::take(&mut state.failed)
+                .into_iter()
+                .map(|(name, count)| (service.clone(), name, count))
         });
-        DestinationNames { names, failed: failed.collect() }
+        DestinationNames {
+            names,
+            failed: failed.collect(),
+        }
     }
 }
 
@@ -220,15 +240,28 @@ mod tests {
     use crate::message::empty_answer;
 
     fn resolve(destinations: &Destinations, service: &str, name: &str, address: u32) {
-        let (name, mut answer) = (Name::from_ascii(name).unwrap(), empty_answer(ResponseCode::NoError));
-        answer.answers.push(Record::from_rdata(name.clone(), 60, RData::A(Ipv4Addr::from(address).into())));
+        let (name, mut answer) = (
+            Name::from_ascii(name).unwrap(),
+            empty_answer(ResponseCode::NoError),
+        );
+        answer.answers.push(Record::from_rdata(
+            name.clone(),
+            60,
+            RData::A(Ipv4Addr::from(address).into()),
+        ));
         destinations.record(service, &name, &answer);
     }
 
     #[test]
     fn busy_service_does_not_evict_names_of_other_services() {
         let destinations = Destinations::default();
-        for name in ["B.example.", "a.example.", "b.example.", "*.example.", "10.0.0.1."] {
+        for name in [
+            "B.example.",
+            "a.example.",
+            "b.example.",
+            "*.example.",
+            "10.0.0.1.",
+        ] {
             resolve(&destinations, "app", name, 1);
         }
         (2..10_000).for_each(|address| resolve(&destinations, "crawler", "site.example.", address));
@@ -236,17 +269,32 @@ mod tests {
         let found = destinations.take(
             &wanted.map(|(service, address)| (service.to_owned(), Ipv4Addr::from_bits(address).into())),
         );
-        assert_eq!(found.names, [vec!["a.example", "b.example"], vec![], vec![], vec!["site.example"]]);
+        assert_eq!(
+            found.names,
+            [
+                vec!["a.example", "b.example"],
+                vec![],
+                vec![],
+                vec!["site.example"]
+            ]
+        );
     }
 
     #[test]
     fn hostile_names_are_removed_from_reply() {
         let names = ["a.example".to_owned(), "\x1b[2J".to_owned(), "a".repeat(256)];
         let failed = names.clone().map(|name| (String::new(), name, 1));
-        let reply = DestinationNames { names: vec![names.to_vec()], failed: failed.to_vec() }.sanitized();
+        let reply = DestinationNames {
+            names: vec![names.to_vec()],
+            failed: failed.to_vec(),
+        }
+        .sanitized();
         assert_eq!(
             reply,
-            DestinationNames { names: vec![names[..1].to_vec()], failed: failed[..1].to_vec() }
+            DestinationNames {
+                names: vec![names[..1].to_vec()],
+                failed: failed[..1].to_vec()
+            }
         );
     }
 
@@ -257,22 +305,31 @@ mod tests {
             destinations.record_failure("app", &Name::from_ascii(format!("n{number}.example.")).unwrap());
         }
         let failed = destinations.take(&[]).failed;
-        assert_eq!((failed.len(), &failed[0]), (FAILED_MAX, &("app".to_owned(), "n0.example".to_owned(), 2)));
+        assert_eq!(
+            (failed.len(), &failed[0]),
+            (FAILED_MAX, &("app".to_owned(), "n0.example".to_owned(), 2))
+        );
         assert_eq!(destinations.take(&[]).failed, []);
     }
 
     #[test]
     fn destination_includes_srv_and_txt_names() {
-        let (destinations, name) = (Destinations::default(), |text: &str| Name::from_ascii(text).unwrap());
+        let (destinations, name) = (Destinations::default(), |text: &str| {
+            Name::from_ascii(text).unwrap()
+        });
         let options = || RData::TXT(TXT::new(vec!["a=b".to_owned()]));
         let srv = RData::SRV(SRV::new(0, 0, 27017, name("a.example.")));
-        for (query, data) in
-            [("db.example.", options()), ("other.example.", options()), ("_db._tcp.db.example.", srv)]
-        {
+        for (query, data) in [
+            ("db.example.", options()),
+            ("other.example.", options()),
+            ("_db._tcp.db.example.", srv),
+        ] {
             let mut answer = empty_answer(ResponseCode::NoError);
             answer.answers.push(Record::from_rdata(name(query), 60, data));
             let additional = RData::A(Ipv4Addr::from_bits(2).into());
-            answer.additionals.push(Record::from_rdata(name("a.example."), 60, additional));
+            answer
+                .additionals
+                .push(Record::from_rdata(name("a.example."), 60, additional));
             destinations.record("app", &name(query), &answer);
         }
         resolve(&destinations, "app", "a.example.", 1);

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use aya::maps::lpm_trie::Key;
 use aya::maps::{HashMap as BpfHashMap, LpmTrie, Map, MapData, MapError};
@@ -19,6 +18,7 @@ use mesh_abi::policy::{
     CounterKey, DENIED, KEY_DATA_LEN, PEER_BITS, PeerKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey,
     Scope, peer_key,
 };
+use parking_lot::Mutex;
 
 use crate::bpf::{ReadSections, open_read_only};
 use crate::destinations::usable_records;
@@ -75,7 +75,11 @@ impl Recency {
         if let Some(previous) = self.ages.insert(address, age) {
             self.by_age.remove(&previous);
         }
-        if self.ages.len() > ADDRESSES_MAX { self.evict() } else { None }
+        if self.ages.len() > ADDRESSES_MAX {
+            self.evict()
+        } else {
+            None
+        }
     }
 
     /// Removes and returns the oldest address.
@@ -91,7 +95,10 @@ fn name_key(name: &Name) -> PeerKey {
 }
 
 fn resolved_key(policy: u64, address: IpAddr) -> ResolvedKey {
-    ResolvedKey { policy, address: address.into() }
+    ResolvedKey {
+        policy,
+        address: address.into(),
+    }
 }
 
 impl Maps {
@@ -100,23 +107,34 @@ impl Maps {
         let resolved: BpfHashMap<_, ResolvedKey, _> = open(map::RESOLVED_ADDRESSES)?.try_into()?;
         let mut recency = HashMap::<u64, Recency>::new();
         for key in resolved.keys().flatten() {
-            recency.entry(key.policy).or_default().touch(Ipv6Addr::from(key.address).to_canonical());
+            recency
+                .entry(key.policy)
+                .or_default()
+                .touch(Ipv6Addr::from(key.address).to_canonical());
         }
         // A compromised server must not be able to change the rules.
         let rules = open_read_only(&directory.join(map::POLICY_RULES))?.try_into()?;
         let counters = open(map::POLICY_COUNTERS)?.try_into()?;
-        Ok(Self { rules, counters, resolved, readers: ReadSections::open(directory)?, recency })
+        Ok(Self {
+            rules,
+            counters,
+            resolved,
+            readers: ReadSections::open(directory)?,
+            recency,
+        })
     }
 }
 
 impl EgressPolicy {
     /// Opens the BPF maps that are pinned in `directory`. Only this call needs privileges.
     pub fn open(directory: &Path) -> Result<Self, MapError> {
-        Ok(Self { maps: Some(Maps::open(directory)?).into() })
+        Ok(Self {
+            maps: Some(Maps::open(directory)?).into(),
+        })
     }
 
     fn with_maps<T>(&self, action: impl FnOnce(&mut Maps) -> Result<T, MapError>) -> Result<T, MapError> {
-        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut maps = self.maps.lock();
         action(maps.as_mut().ok_or(io::Error::from(io::ErrorKind::NotFound))?)
     }
 
@@ -131,25 +149,42 @@ impl EgressPolicy {
         name: &Name,
         upstreams: Upstreams,
     ) -> Result<(CheckedName, Option<Upstreams>), MapError> {
-        let checked = CheckedName { policy, violation: self.violation(policy, name)? };
+        let checked = CheckedName {
+            policy,
+            violation: self.violation(policy, name)?,
+        };
         if !checked.is_denied() {
             return Ok((checked, Some(upstreams)));
         }
-        let allows = |longer: &Name| self.violation(policy, longer).is_ok_and(|found| found != Some(DENIED));
+        let allows = |longer: &Name| {
+            self.violation(policy, longer)
+                .is_ok_and(|found| found != Some(DENIED))
+        };
         Ok((checked, upstreams.restricted(name, allows)))
     }
 
     /// Increments the policy's violation counter if no rule matches the queried name or its `expansion` by a search
     /// domain. Returns whether the query counts as denied.
     pub(crate) fn count_violation(&self, checked: CheckedName, expansion: Option<&Name>) -> bool {
-        let CheckedName { policy, violation: Some(verdict) } = checked else { return false };
+        let CheckedName {
+            policy,
+            violation: Some(verdict),
+        } = checked
+        else {
+            return false;
+        };
         if expansion.is_some_and(|name| self.violation(policy, name).ok().flatten().is_none()) {
             return false;
         }
-        let key = CounterKey { policy, scope: Scope::Domains as u32, verdict };
+        let key = CounterKey {
+            policy,
+            scope: Scope::Domains as u32,
+            verdict,
+        };
         // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
         let _ = self.with_maps(|maps| {
-            maps.counters.insert(key, maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1), 0)
+            maps.counters
+                .insert(key, maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1), 0)
         });
         verdict == DENIED
     }
@@ -161,11 +196,13 @@ impl EgressPolicy {
             return Ok(None);
         }
         let key = RuleKey::new(policy, Scope::Domains, name_key(name), PEER_BITS);
-        self.with_maps(|maps| match maps.rules.get(&Key::new(key.prefix_len, key.data()), 0) {
-            Ok(entry) => Ok((entry.count == 0).then_some(entry.default)),
-            Err(MapError::KeyNotFound) => Ok(None),
-            Err(error) => Err(error),
-        })
+        self.with_maps(
+            |maps| match maps.rules.get(&Key::new(key.prefix_len, key.data()), 0) {
+                Ok(entry) => Ok((entry.count == 0).then_some(entry.default)),
+                Err(MapError::KeyNotFound) => Ok(None),
+                Err(error) => Err(error),
+            },
+        )
     }
 
     /// Records that `name` resolves to the addresses in `answer` for the service with the policy ID `policy`.
@@ -175,40 +212,60 @@ impl EgressPolicy {
             return Ok(());
         }
         let name = name_key(name);
-        self.with_maps(|Maps { resolved, readers, recency, .. }| {
-            for record in usable_records(answer) {
-                let Some(address) = record.data.ip_addr() else { continue };
-                if let Some(evicted) = recency.entry(policy).or_default().touch(address) {
-                    // Ignore errors, because the entry does not exist if its insertion failed earlier.
-                    let _ = resolved.remove(&resolved_key(policy, evicted));
-                }
-                let key = resolved_key(policy, address);
-                let ResolvedNames { mut names } = resolved.get(&key, 0).unwrap_or_default();
-                if names[0] != name {
-                    let replaced = names.iter().position(|known| *known == name).unwrap_or(names.len() - 1);
-                    names[..=replaced].rotate_right(1);
-                    names[0] = name;
-                    readers.wait()?;
-                    if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
-                        // Assume that the map is full. Evict the oldest address of the service with the most addresses,
-                        // and retry.
-                        let largest = recency.iter_mut().max_by_key(|(_, addresses)| addresses.ages.len());
-                        if let Some((owner, Some(evicted))) = largest.map(|(id, all)| (*id, all.evict())) {
-                            let _ = resolved.remove(&resolved_key(owner, evicted));
-                        }
+        self.with_maps(
+            |Maps {
+                 resolved,
+                 readers,
+                 recency,
+                 ..
+             }| {
+                for record in usable_records(answer) {
+                    let Some(address) = record.data.ip_addr() else {
+                        continue;
+                    };
+                    if let Some(evicted) = recency.entry(policy).or_default().touch(address) {
+                        // Ignore errors, because the entry does not exist if its insertion failed earlier.
+                        let _ = resolved.remove(&resolved_key(policy, evicted));
+                    }
+                    let key = resolved_key(policy, address);
+                    let ResolvedNames { mut names } = resolved.get(&key, 0).unwrap_or_default();
+                    if names[0] != name {
+                        let replaced = names
+                            .iter()
+                            .position(|known| *known == name)
+                            .unwrap_or(names.len() - 1);
+                        names[..=replaced].rotate_right(1);
+                        names[0] = name;
                         readers.wait()?;
-                        resolved.insert(key, ResolvedNames { names }, 0)?;
+                        if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
+                            // Assume that the map is full. Evict the oldest address of the service with the most addresses,
+                            // and retry.
+                            let largest = recency
+                                .iter_mut()
+                                .max_by_key(|(_, addresses)| addresses.ages.len());
+                            if let Some((owner, Some(evicted))) = largest.map(|(id, all)| (*id, all.evict()))
+                            {
+                                let _ = resolved.remove(&resolved_key(owner, evicted));
+                            }
+                            readers.wait()?;
+                            resolved.insert(key, ResolvedNames { names }, 0)?;
+                        }
                     }
                 }
-            }
-            Ok(())
-        })
+                Ok(())
+            },
+        )
     }
 
     /// Deletes the resolved addresses of every service whose policy ID is not in `in_use`.
     pub fn retain(&self, in_use: &BTreeSet<u64>) {
-        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Maps { resolved, recency, .. }) = &mut *maps else { return };
+        let mut maps = self.maps.lock();
+        let Some(Maps {
+            resolved, recency, ..
+        }) = &mut *maps
+        else {
+            return;
+        };
         for (policy, addresses) in recency.extract_if(|policy, _| !in_use.contains(policy)) {
             for address in addresses.ages.into_keys() {
                 let _ = resolved.remove(&resolved_key(policy, address));
@@ -226,7 +283,11 @@ mod tests {
         let mut recency = Recency::default();
         let limit = u32::try_from(ADDRESSES_MAX).unwrap();
         let address = |number: u32| IpAddr::V4(number.into());
-        assert!((0..limit).chain([0]).all(|number| recency.touch(address(number)).is_none()));
+        assert!(
+            (0..limit)
+                .chain([0])
+                .all(|number| recency.touch(address(number)).is_none())
+        );
         assert_eq!(recency.touch(address(limit)), Some(address(1)));
     }
 }

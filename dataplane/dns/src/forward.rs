@@ -45,7 +45,10 @@ pub struct UpstreamAnswer {
 
 impl UpstreamAnswer {
     fn failure() -> Self {
-        Self { message: empty_answer(ResponseCode::ServFail), from: None }
+        Self {
+            message: empty_answer(ResponseCode::ServFail),
+            from: None,
+        }
     }
 
     /// Returns the response code.
@@ -73,7 +76,11 @@ pub struct Forwarder {
 impl Forwarder {
     /// Creates a forwarder with an empty cache.
     pub fn new(counters: Arc<Counters>) -> Self {
-        Self { cache: Cache::default(), unresponsive: Arc::default(), counters }
+        Self {
+            cache: Cache::default(),
+            unresponsive: Arc::default(),
+            counters,
+        }
     }
 
     /// Returns the cached answer to `request`, if any. The cache is not used for a task that has its own upstream
@@ -82,7 +89,9 @@ impl Forwarder {
         if !upstreams.shared {
             return None;
         }
-        let message = self.cache.get(&upstream_query(request), upstreams, Instant::now())?;
+        let message = self
+            .cache
+            .get(&upstream_query(request), upstreams, Instant::now())?;
         self.counters.add(Counter::Cached);
         Some(UpstreamAnswer {
             from: upstreams.servers.get(usize::from(message.metadata.id)).copied(),
@@ -104,9 +113,13 @@ impl Forwarder {
         if upstreams.shared {
             // Record which upstream server answered by storing its index in the DNS message ID. The cache holds only
             // DNS messages and does not otherwise use their IDs.
-            let server = upstreams.servers.iter().position(|server| Some(*server) == answer.from);
+            let server = upstreams
+                .servers
+                .iter()
+                .position(|server| Some(*server) == answer.from);
             answer.message.metadata.id = server.and_then(|index| index.try_into().ok()).unwrap_or(u16::MAX);
-            self.cache.insert(service, &query, upstreams, &answer.message, Instant::now());
+            self.cache
+                .insert(service, &query, upstreams, &answer.message, Instant::now());
         }
         answer
     }
@@ -132,11 +145,23 @@ impl Forwarder {
         let mut confirmed = !upstreams.query_bare_name || answer.code() != ResponseCode::ServFail;
         let mut negative = answer.clone();
         answer.shorten_negative_ttl();
-        for longer in upstreams.search.iter().filter_map(|domain| name.clone().append_domain(domain).ok()) {
-            let query = UpstreamQuery { query: Query::query(longer.clone(), kind), ..*query };
+        for longer in upstreams
+            .search
+            .iter()
+            .filter_map(|domain| name.clone().append_domain(domain).ok())
+        {
+            let query = UpstreamQuery {
+                query: Query::query(longer.clone(), kind),
+                ..*query
+            };
             let mut found = self.query_servers(&query, upstreams).await;
             if found.code() == ResponseCode::NoError {
-                let ttl = found.message.all_sections().map(|record| record.ttl).min().unwrap_or(SHORT_TTL);
+                let ttl = found
+                    .message
+                    .all_sections()
+                    .map(|record| record.ttl)
+                    .min()
+                    .unwrap_or(SHORT_TTL);
                 let alias = Record::from_rdata(name.clone(), ttl, RData::CNAME(CNAME(longer)));
                 found.message.answers.insert(0, alias);
                 *answer = found;
@@ -164,7 +189,10 @@ impl Forwarder {
         message.metadata.authoritative = false;
         // Drop the EDNS options. They are not passed on to clients, and the cache's size limit does not count them.
         message.edns = None;
-        let mut answer = UpstreamAnswer { message, from: Some(from) };
+        let mut answer = UpstreamAnswer {
+            message,
+            from: Some(from),
+        };
         if upstreams.servers.first() != Some(&from) {
             for record in &mut answer.message.answers {
                 record.ttl = record.ttl.min(FALLBACK_TTL_MAX);

@@ -145,22 +145,36 @@ impl Index {
         let TableUpdate { added, removed } = former.table.diff(table);
         let mut zones = HashMap::<_, ZoneIndex>::new();
         for (id, added) in &added.zones {
-            let zone = zones.entry(*id).or_insert(former.zones.get(id).cloned().unwrap_or_default());
+            let zone = zones
+                .entry(*id)
+                .or_insert(former.zones.get(id).cloned().unwrap_or_default());
             zone.update(*id, added, removed.zones.get(id), &mut unusable);
             zone.ports = table.zones[id].ports.clone();
         }
-        let exclusive = table.zones.iter().filter(|(_, zone)| zone.exclusive).map(|(id, _)| &zones[id]);
+        let exclusive = table
+            .zones
+            .iter()
+            .filter(|(_, zone)| zone.exclusive)
+            .map(|(id, _)| &zones[id]);
         let mut removed_services = former.removed_services.clone();
         removed_services.retain(|digest, ends| *ends > now && !added.services.contains(digest));
-        removed_services
-            .extend(removed.services.into_iter().map(|digest| (digest, now + REMOVED_SERVICE_RETENTION)));
+        removed_services.extend(
+            removed
+                .services
+                .into_iter()
+                .map(|digest| (digest, now + REMOVED_SERVICE_RETENTION)),
+        );
         let index = Self {
             table: table.clone(),
             exclusive: exclusive.map(|zone| zone.network.clone()).collect(),
             zones,
             removed_services,
             upstreams: table.upstreams.as_slice().into(),
-            search: table.search.iter().filter_map(|domain| absolute(&NameKey::parse(domain)?)).collect(),
+            search: table
+                .search
+                .iter()
+                .filter_map(|domain| absolute(&NameKey::parse(domain)?))
+                .collect(),
         };
         (index, unusable)
     }
@@ -192,19 +206,34 @@ impl Index {
     /// make every address appear to be listed.
     pub fn upstreams_for(&self, client: &Client, name: &NameKey, kind: RecordType) -> Upstreams {
         let shared = client.upstreams.is_empty();
-        let servers = if shared { Arc::clone(&self.upstreams) } else { client.upstreams.as_slice().into() };
+        let servers = if shared {
+            Arc::clone(&self.upstreams)
+        } else {
+            client.upstreams.as_slice().into()
+        };
         let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
         let labels = name.labels().count();
         let is_host = labels == 1 && is_address;
         let is_short = is_host || labels == 2 && (is_address || kind == RecordType::SRV);
-        let search =
-            if is_short && client.search.is_empty() { Arc::clone(&self.search) } else { Arc::default() };
-        Upstreams { servers, shared, query_bare_name: !(is_host && client.searches_first), search }
+        let search = if is_short && client.search.is_empty() {
+            Arc::clone(&self.search)
+        } else {
+            Arc::default()
+        };
+        Upstreams {
+            servers,
+            shared,
+            query_bare_name: !(is_host && client.searches_first),
+            search,
+        }
     }
 
     /// Returns the number of DNS clients and the number of names in the index.
     pub fn size(&self) -> (usize, usize) {
-        (self.table.clients.len(), self.zones.values().map(|zone| zone.names.len()).sum())
+        (
+            self.table.clients.len(),
+            self.zones.values().map(|zone| zone.names.len()).sum(),
+        )
     }
 
     /// Returns the client that sends queries from `source`, or `None` if the address is unknown.
@@ -228,7 +257,10 @@ impl Index {
     /// Returns a synthetic client that is attached to every network in the table.
     pub fn client_in_all_networks(&self) -> Client {
         let networks = self.zones.keys().copied().filter(|id| *id != NODE_ZONE);
-        Client { zones: networks.collect(), ..Client::default() }
+        Client {
+            zones: networks.collect(),
+            ..Client::default()
+        }
     }
 
     /// Looks up a name of class IN on behalf of `client`.
@@ -236,7 +268,11 @@ impl Index {
         let host = name.host();
         if let Some((zone, entry)) = self.find(client, host) {
             let is_host = host.len() == name.as_bytes().len();
-            return if is_host { zone.answer(entry, kind) } else { port_answer(zone, entry, name, kind) };
+            return if is_host {
+                zone.answer(entry, kind)
+            } else {
+                port_answer(zone, entry, name, kind)
+            };
         }
         if let Some((range, is_own)) = name.reverse_range()
             && self.table.subnets.iter().any(|subnet| subnet.contains(&range))
@@ -257,27 +293,36 @@ impl Index {
     /// Returns the kind of `name` (service, alias, task or host name) and the network in which `client` finds it.
     /// Returns `None` if none of the client's networks has the name.
     pub fn owner(&self, client: &Client, name: &NameKey) -> Option<(NameKind, &str)> {
-        self.find(client, name.host()).map(|(zone, entry)| (entry.kind, zone.text.as_str()))
+        self.find(client, name.host())
+            .map(|(zone, entry)| (entry.kind, zone.text.as_str()))
     }
 
     /// Finds a wire-format name in the client's zones, with or without a `.NETWORK` suffix. If several entries match,
-    /// the order of [`NameKind`] decides, so services come first. Ties go to the zone that the client lists first.
+    /// those of the client's own stack come first. Then the order of [`NameKind`] decides, and then that of the zones.
     fn find(&self, client: &Client, name: &[u8]) -> Option<(&ZoneIndex, &Entry)> {
         let qualified = split_last(name);
         let found = self.visible_zones(client).flat_map(|zone| {
-            let before =
-                qualified.filter(|(_, network)| **network == *zone.network).map(|(before, _)| before);
+            let before = qualified
+                .filter(|(_, network)| **network == *zone.network)
+                .map(|(before, _)| before);
             let names = std::iter::once(name).chain(before);
             names.filter_map(move |name| Some((zone, &**zone.names.get(name)?)))
         });
-        found.min_by_key(|(_, entry)| entry.kind)
+        let ranked = found.map(|(zone, entry)| match entry.stacks.get(&client.stack) {
+            Some(own) => ((false, own.kind), (zone, own)),
+            None => ((true, entry.kind), (zone, entry)),
+        });
+        Some(ranked.min_by_key(|(rank, _)| *rank)?.1)
     }
 
     fn pointer(&self, client: &Client, range: IpNet, kind: RecordType) -> Answer<'_> {
         if range.prefix_len() < range.max_prefix_len() {
             return Answer::Empty;
         }
-        match self.visible_zones(client).find_map(|zone| zone.pointers.get(&range.addr())) {
+        match self
+            .visible_zones(client)
+            .find_map(|zone| zone.pointers.get(&range.addr()))
+        {
             Some(name) if matches!(kind, RecordType::PTR | RecordType::ANY) => Answer::Pointer(name),
             Some(_) => Answer::Empty,
             None => Answer::Absent(NxDomainReason::Subnet),
@@ -309,8 +354,16 @@ impl Index {
     /// the name of a recently removed service, and `None` otherwise.
     fn service(&self, label: &[u8]) -> Option<NxDomainReason> {
         let digest = service_digest(&label[1..]);
-        let removed = self.removed_services.get(&digest).copied().map(NxDomainReason::FormerService);
-        self.table.services.contains(&digest).then_some(NxDomainReason::OtherNetwork).or(removed)
+        let removed = self
+            .removed_services
+            .get(&digest)
+            .copied()
+            .map(NxDomainReason::FormerService);
+        self.table
+            .services
+            .contains(&digest)
+            .then_some(NxDomainReason::OtherNetwork)
+            .or(removed)
     }
 
     /// Returns whether `name` is a cluster name followed by one of the client's search domains.
@@ -331,8 +384,10 @@ impl Index {
 /// Returns whether one of the client's search domains ends in the wire-format `label`. If so, names that end in `label`
 /// may exist outside the cluster.
 fn has_search_domain_under(client: &Client, label: &[u8]) -> bool {
-    let mut endings =
-        client.search.iter().filter_map(|domain| domain.trim_end_matches('.').rsplit('.').next());
+    let mut endings = client
+        .search
+        .iter()
+        .filter_map(|domain| domain.trim_end_matches('.').rsplit('.').next());
     endings.any(|ending| ending.as_bytes().eq_ignore_ascii_case(&label[1..]))
 }
 
@@ -345,7 +400,9 @@ fn is_top_level_label(label: &[u8]) -> bool {
 /// Answers a query for an SRV-style name, `_PORT._PROTOCOL.NAME`, which refers to a port that a service publishes.
 fn port_answer<'a>(zone: &'a ZoneIndex, entry: &Entry, name: &NameKey, kind: RecordType) -> Answer<'a> {
     let listeners = service_port(name).map(|(published, udp)| {
-        zone.listeners(entry, |port: &ServicePort| (port.published, port.udp) == (published, udp))
+        zone.listeners(entry, |port: &ServicePort| {
+            (port.published, port.udp) == (published, udp)
+        })
     });
     match listeners.filter(|listeners| !listeners.is_empty()) {
         None => Answer::Absent(NxDomainReason::Port),
@@ -358,7 +415,9 @@ fn port_answer<'a>(zone: &'a ZoneIndex, entry: &Entry, name: &NameKey, kind: Rec
 fn service_port(name: &NameKey) -> Option<(u16, bool)> {
     let before = name.as_bytes().len() - name.host().len();
     let mut labels = labels(&name.as_bytes()[..before]);
-    let (port, protocol, None) = (labels.next()?, labels.next()?, labels.next()) else { return None };
+    let (port, protocol, None) = (labels.next()?, labels.next()?, labels.next()) else {
+        return None;
+    };
     let udp = match protocol {
         b"_tcp" => false,
         b"_udp" => true,

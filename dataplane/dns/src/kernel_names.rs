@@ -9,8 +9,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem::{Add, Remove, Update};
 use mesh_abi::Be32;
-use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks, SERVER_ONLY};
+use mesh_abi::dns::{CONTESTED, DnsAddresses, DnsName, DnsNetworks, SERVER_ONLY};
 use mesh_abi::map::DNS_NAMES_LEN;
+use sha2::{Digest, Sha256};
 
 use crate::name_key::NameKey;
 use crate::table::{Client, NODE_ZONE, NameTarget, Table, Zone, ZoneId};
@@ -42,22 +43,44 @@ impl KernelNames {
         let (mut names, none) = (Vec::new(), OrdMap::new());
         for id in known.keys() {
             let zone = ZoneNames::new(*id, &table.zones[id]);
-            let former = before.map_or(&none, |before| &before.zones[id].names);
+            let former = ZoneNames {
+                names: before.map_or(&none, |before| &before.zones[id].names),
+                ..zone.clone()
+            };
             for Add(name, _) | Remove(name, _) | Update { new: (name, _), .. } in
-                former.diff(&zone.zone.names)
+                former.names.diff(zone.names)
             {
-                names.extend(
-                    zone.forms(name).filter_map(|name| Some((zone.key(&name)?, zone.addresses(&name)))),
-                );
+                for name in zone.forms(name) {
+                    let entries = zone.entries(&name);
+                    let mut gone = former.entries(&name);
+                    gone.retain(|(old, _)| entries.iter().all(|(key, _)| key != old));
+                    names.extend(entries.into_iter().map(|(key, value)| (key, Some(value))));
+                    names.extend(gone.into_iter().map(|(key, _)| (key, None)));
+                }
             }
         }
         let seen = |(source, client): (&Ipv4Addr, &Client)| {
-            let zones: Vec<_> =
-                client.zones.iter().filter(|id| table.zones.contains_key(id)).copied().collect();
+            let zones: Vec<_> = client
+                .zones
+                .iter()
+                .filter(|id| table.zones.contains_key(id))
+                .copied()
+                .collect();
             let is_known = zones.iter().all(|id| known.contains_key(id));
-            Some((Be32::from(*source), networks(&zones).filter(|_| is_known)?))
+            let networks = networks(&zones).filter(|_| is_known)?;
+            Some((
+                Be32::from(*source),
+                DnsNetworks {
+                    stack: stack_tag(&client.stack),
+                    ..networks
+                },
+            ))
         };
-        Self { networks: table.clients.iter().filter_map(seen).collect(), all: before.is_none(), names }
+        Self {
+            networks: table.clients.iter().filter_map(seen).collect(),
+            all: before.is_none(),
+            names,
+        }
     }
 }
 
@@ -74,22 +97,38 @@ fn zones_that_fit(table: &Table, mut capacity: usize) -> BTreeMap<ZoneId, &str> 
     };
     // Do not put `NODE_ZONE` into the eBPF maps. That DNS zone is for processes on the host, whose queries never pass
     // through the eBPF programs.
-    let networks = table.zones.iter().filter(|(id, zone)| **id != NODE_ZONE && fits(zone));
+    let networks = table
+        .zones
+        .iter()
+        .filter(|(id, zone)| **id != NODE_ZONE && fits(zone));
     networks.map(|(id, zone)| (*id, zone.network.as_str())).collect()
 }
 
 /// Converts the IDs of the DNS zones that a client may query into a `DnsNetworks` map value. Returns `None` if `zones`
 /// is empty or has more IDs than the value can hold.
 fn networks(zones: &[ZoneId]) -> Option<DnsNetworks> {
-    let mut networks = DnsNetworks { count: u32::try_from(zones.len()).ok()?, ..DnsNetworks::default() };
+    let mut networks = DnsNetworks {
+        count: u32::try_from(zones.len()).ok()?,
+        ..DnsNetworks::default()
+    };
     networks.vnis.get_mut(..zones.len())?.copy_from_slice(zones);
     (networks.count > 0).then_some(networks)
 }
 
+/// Returns the number by which the maps identify a stack. It is 0 for an empty name, and otherwise unlike any VNI.
+fn stack_tag(stack: &str) -> u32 {
+    if stack.is_empty() {
+        0
+    } else {
+        u32::from_be_bytes(Sha256::digest(stack).as_chunks().0[0]) | 1 << 31
+    }
+}
+
 /// The DNS names that are defined in one network. Clients can query each name in two forms: `NAME` and `NAME.NETWORK`.
+#[derive(Clone)]
 struct ZoneNames<'a> {
     id: ZoneId,
-    zone: &'a Zone,
+    names: &'a OrdMap<String, NameTarget>,
     /// The suffix `.NETWORK`. `None` if the network's name is not a single DNS label.
     suffix: Option<String>,
 }
@@ -97,7 +136,11 @@ struct ZoneNames<'a> {
 impl<'a> ZoneNames<'a> {
     fn new(id: ZoneId, zone: &'a Zone) -> Self {
         let is_label = NameKey::parse(&zone.network).is_some_and(|key| key.labels().count() == 1);
-        Self { id, zone, suffix: is_label.then(|| format!(".{}", zone.network.to_ascii_lowercase())) }
+        Self {
+            id,
+            names: &zone.names,
+            suffix: is_label.then(|| format!(".{}", zone.network.to_ascii_lowercase())),
+        }
     }
 
     fn forms(&self, name: &str) -> impl Iterator<Item = String> {
@@ -111,15 +154,57 @@ impl<'a> ZoneNames<'a> {
         DnsName::new(self.id, NameKey::parse(name)?.as_bytes())
     }
 
-    /// Returns the addresses of `name`, which may end in `.NETWORK`.
+    /// Returns the map entries of `name`, which may end in `.NETWORK`. Those of single stacks come first, so that they
+    /// exist when a client learns that the name is [`CONTESTED`].
     ///
     /// An alias can itself end in that suffix, so `name` is looked up both with and without the suffix. If both lookups
     /// succeed, the order of the `NameKind` variants decides. For example, a service name takes precedence over an
     /// alias.
-    fn addresses(&self, name: &str) -> Option<DnsAddresses> {
-        let before = self.suffix.as_ref().and_then(|suffix| name.strip_suffix(suffix.as_str()));
-        let names = std::iter::once(name).chain(before);
-        names.filter_map(|name| self.zone.names.get(name)).min_by_key(|target| target.kind).map(addresses)
+    fn entries(&self, name: &str) -> Vec<(DnsName, DnsAddresses)> {
+        let before = self
+            .suffix
+            .as_ref()
+            .and_then(|suffix| name.strip_suffix(suffix.as_str()));
+        let mut targets: Vec<_> = std::iter::once(name)
+            .chain(before)
+            .filter_map(|name| self.names.get(name))
+            .collect();
+        targets.sort_by_key(|target| target.kind);
+        let (Some(key), Some(common)) = (self.key(name), targets.first().copied().map(addresses)) else {
+            return Vec::new();
+        };
+        let mut by_stack = BTreeMap::<_, DnsAddresses>::new();
+        for (stack, own) in targets.iter().flat_map(|target| &target.stacks) {
+            let own = DnsAddresses {
+                stack: stack_tag(stack),
+                ..addresses(own)
+            };
+            let best = by_stack.entry(own.stack).or_insert(own);
+            *best = std::cmp::min_by_key(*best, own, |it| it.rank);
+        }
+        match by_stack.into_values().collect::<Vec<_>>()[..] {
+            [] => vec![(key, common)],
+            [own] if common == (DnsAddresses { stack: 0, ..own }) => vec![(key, own)],
+            ref all => {
+                let own = all.iter().map(|own| {
+                    (
+                        DnsName {
+                            vni: key.vni ^ own.stack,
+                            ..key
+                        },
+                        *own,
+                    )
+                });
+                own.chain([(
+                    key,
+                    DnsAddresses {
+                        flags: common.flags | CONTESTED,
+                        ..common
+                    },
+                )])
+                .collect()
+            }
+        }
     }
 }
 
@@ -132,7 +217,11 @@ fn addresses(target: &NameTarget) -> DnsAddresses {
     let rank = target.kind as u16;
     match all_v4.and_then(DnsAddresses::new) {
         Some(addresses) => DnsAddresses { rank, ..addresses },
-        None => DnsAddresses { rank, flags: SERVER_ONLY, ..DnsAddresses::default() },
+        None => DnsAddresses {
+            rank,
+            flags: SERVER_ONLY,
+            ..DnsAddresses::default()
+        },
     }
 }
 
@@ -142,12 +231,21 @@ mod tests {
     use crate::table::NameKind;
 
     fn target(kind: NameKind, count: u8) -> NameTarget {
-        NameTarget { kind, addresses: (0..count).map(|last| IpAddr::from([10, 0, 0, last])).collect() }
+        NameTarget::new(
+            kind,
+            (0..count).map(|last| IpAddr::from([10, 0, 0, last])).collect(),
+        )
     }
 
     fn zone(network: &str, names: &[(&str, NameKind, u8)]) -> Zone {
-        let names = names.iter().map(|(name, kind, count)| ((*name).to_owned(), target(*kind, *count)));
-        Zone { network: network.to_owned(), names: names.collect(), ..Zone::default() }
+        let names = names
+            .iter()
+            .map(|(name, kind, count)| ((*name).to_owned(), target(*kind, *count)));
+        Zone {
+            network: network.to_owned(),
+            names: names.collect(),
+            ..Zone::default()
+        }
     }
 
     fn table() -> Table {
@@ -160,9 +258,15 @@ mod tests {
             ],
         );
         let clients = [&[1][..], &[2, 1], &[9, 2], &[], &[1, 2, 1, 2, 1, 2, 1, 2]];
-        let client = |zones: &[ZoneId]| Client { zones: zones.to_vec(), ..Client::default() };
+        let client = |zones: &[ZoneId]| Client {
+            zones: zones.to_vec(),
+            ..Client::default()
+        };
         Table {
-            clients: (1..).zip(clients).map(|(last, zones)| (source(last), client(zones))).collect(),
+            clients: (1..)
+                .zip(clients)
+                .map(|(last, zones)| (source(last), client(zones)))
+                .collect(),
             zones: BTreeMap::from([(1, front), (2, zone("back", &[("db", NameKind::Task, 0)]))]),
             ..Table::default()
         }
@@ -185,9 +289,17 @@ mod tests {
         let names = KernelNames::new(&table(), None);
         assert!(names.all);
         assert_eq!(found(&names, 1, b"\x03web"), Some((1, 0, 0)));
-        assert_eq!(found(&names, 1, b"\x03web\x05front"), Some((1, 0, 0)), "the service outranks the alias");
+        assert_eq!(
+            found(&names, 1, b"\x03web\x05front"),
+            Some((1, 0, 0)),
+            "the service outranks the alias"
+        );
         assert_eq!(found(&names, 1, b"\x03web\x05front\x05front"), Some((2, 1, 0)));
-        assert_eq!(found(&names, 1, b"\x04many"), Some((0, 0, SERVER_ONLY)), "too many addresses");
+        assert_eq!(
+            found(&names, 1, b"\x04many"),
+            Some((0, 0, SERVER_ONLY)),
+            "too many addresses"
+        );
         assert_eq!(found(&names, 2, b"\x02db\x04back"), Some((0, 2, 0)));
         assert_eq!(found(&names, 2, b"\x03web"), None);
     }
@@ -195,15 +307,29 @@ mod tests {
     #[test]
     fn networks_of_each_dns_client_are_stored_in_search_order() {
         let networks = KernelNames::new(&table(), None).networks;
-        let seen = |last| networks.get(&source(last).into()).map(|seen| &seen.vnis[..seen.count as usize]);
-        assert_eq!((seen(1), seen(2), seen(3)), (Some(&[1][..]), Some(&[2, 1][..]), Some(&[2][..])));
-        assert_eq!((seen(4), seen(5)), (None, None), "clients with no or too many networks are omitted");
+        let seen = |last| {
+            networks
+                .get(&source(last).into())
+                .map(|seen| &seen.vnis[..seen.count as usize])
+        };
+        assert_eq!(
+            (seen(1), seen(2), seen(3)),
+            (Some(&[1][..]), Some(&[2, 1][..]), Some(&[2][..]))
+        );
+        assert_eq!(
+            (seen(4), seen(5)),
+            (None, None),
+            "clients with no or too many networks are omitted"
+        );
     }
 
     #[test]
     fn network_is_omitted_from_kernel_dns_table_if_its_names_do_not_fit() {
         let names = KernelNames::with_capacity(&table(), None, 4);
-        assert_eq!((found(&names, 1, b"\x03web"), found(&names, 2, b"\x02db")), (None, Some((0, 2, 0))));
+        assert_eq!(
+            (found(&names, 1, b"\x03web"), found(&names, 2, b"\x02db")),
+            (None, Some((0, 2, 0)))
+        );
         assert_eq!(names.networks.keys().collect::<Vec<_>>(), [&source(3).into()]);
         let grown = KernelNames::with_capacity(&table(), Some(&Table::default()), 4);
         assert!(grown.all, "a changed set of networks requires a full update");

@@ -5,15 +5,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aya::maps::{HashMap as BpfHashMap, MapData, MapError};
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::dns::DnsBudget;
 use mesh_abi::{Be32, map};
 use mesh_process::clock::monotonic_now;
-use mesh_process::limits::{ReachedLimit, Resource};
+use mesh_process::limits::{OwnerKind, ReachedLimit, Resource};
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 
 use crate::bpf::open_read_only;
 use crate::table::{Client, NODE};
@@ -53,7 +53,11 @@ impl LimitedTask {
 impl From<LimitedTask> for ReachedLimit {
     fn from(LimitedTask { task, service }: LimitedTask) -> Self {
         let of = if service.is_empty() { "" } else { " of service " };
-        Self { resource: DNS, owner: format!("task {task}{of}{service}") }
+        Self {
+            resource: DNS,
+            owner: format!("task {task}{of}{service}"),
+            owner_kind: OwnerKind::Member,
+        }
     }
 }
 
@@ -68,12 +72,16 @@ impl Rejections {
     /// Opens the map of budgets that is pinned in `directory`. Fails without privileges.
     pub fn open(directory: &Path) -> Result<Self, MapError> {
         let budgets = open_read_only(&directory.join(map::DNS_BUDGETS))?;
-        Ok(Self { by_ebpf: Some(budgets.try_into()?), by_server: Mutex::default() })
+        Ok(Self {
+            by_ebpf: Some(budgets.try_into()?),
+            by_server: Mutex::default(),
+        })
     }
 
     /// Records that the server has rejected a query or a connection of `client`.
     pub fn record(&self, client: IpAddr) {
-        let (mut times, now) = (self.lock(), monotonic_now());
+        let mut times = self.by_server.lock();
+        let now = monotonic_now();
         if times.insert(client, now).is_none() {
             times.retain(|_, time| is_recent(*time, now));
         }
@@ -85,20 +93,27 @@ impl Rejections {
         clients
             .iter()
             .filter(|(address, _)| **address != NODE && is_recent(self.latest(**address), now))
-            .map(|(_, client)| LimitedTask { task: client.task.clone(), service: client.service.clone() })
+            .map(|(_, client)| LimitedTask {
+                task: client.task.clone(),
+                service: client.service.clone(),
+            })
             .take(REPORTED_MAX)
             .collect()
     }
 
     /// Returns the time of the client's latest rejection, or 0 if there was none.
     fn latest(&self, client: Ipv4Addr) -> u64 {
-        let budget = self.by_ebpf.as_ref().and_then(|budgets| budgets.get(&Be32::from(client), 0).ok());
-        let by_server = self.lock().get(&IpAddr::V4(client)).copied().unwrap_or(0);
+        let budget = self
+            .by_ebpf
+            .as_ref()
+            .and_then(|budgets| budgets.get(&Be32::from(client), 0).ok());
+        let by_server = self
+            .by_server
+            .lock()
+            .get(&IpAddr::V4(client))
+            .copied()
+            .unwrap_or(0);
         by_server.max(budget.map_or(0, |budget| budget.limited_at))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, u64>> {
-        self.by_server.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Limits on the number of permits that a [`Limiter`] grants.
 #[derive(Debug, Clone, Copy)]
@@ -38,28 +40,37 @@ pub struct Permit {
 
 impl Limiter {
     pub fn new(limits: Limits) -> Self {
-        Self { limits, used: Arc::default() }
+        Self {
+            limits,
+            used: Arc::default(),
+        }
     }
 
     /// Acquires a permit for `client`. Returns `None` if the client holds its guaranteed permits and its share of the
     /// common pool.
     pub fn try_acquire(&self, client: IpAddr) -> Option<Permit> {
         let Limits { guaranteed, common } = self.limits;
-        let mut used = lock(&self.used);
+        let mut used = self.used.lock();
         let held = used.per_client.get(&client).copied().unwrap_or(0);
         if held >= guaranteed + common.saturating_sub(used.common) {
             return None;
         }
         used.common += usize::from(held >= guaranteed);
         used.per_client.insert(client, held + 1);
-        Some(Permit { client, guaranteed, used: Arc::clone(&self.used) })
+        Some(Permit {
+            client,
+            guaranteed,
+            used: Arc::clone(&self.used),
+        })
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut used = lock(&self.used);
-        let Some(held) = used.per_client.get_mut(&self.client) else { return };
+        let mut used = self.used.lock();
+        let Some(held) = used.per_client.get_mut(&self.client) else {
+            return;
+        };
         *held = held.saturating_sub(1);
         let left = *held;
         if left == 0 {
@@ -69,18 +80,16 @@ impl Drop for Permit {
     }
 }
 
-/// Locks the counters. Poisoning is ignored, because a panic cannot leave an update half done.
-fn lock(used: &Mutex<Used>) -> MutexGuard<'_, Used> {
-    used.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn client_gets_guaranteed_permits_when_shared_pool_is_exhausted() {
-        let limiter = Limiter::new(Limits { guaranteed: 2, common: 7 });
+        let limiter = Limiter::new(Limits {
+            guaranteed: 2,
+            common: 7,
+        });
         let client = |last: u8| IpAddr::from([198, 18, 0, last]);
         let take_all = |last| std::iter::from_fn(|| limiter.try_acquire(client(last))).collect::<Vec<_>>();
         let greedy = [take_all(1), take_all(2), take_all(3)];
@@ -88,7 +97,11 @@ mod tests {
         assert_eq!(take_all(4).len(), 2);
         drop(greedy);
         assert_eq!(take_all(3).len(), 6, "released permits are available again");
-        let used = lock(&limiter.used);
-        assert_eq!((used.common, used.per_client.len()), (0, 0), "clients without permits are removed");
+        let used = limiter.used.lock();
+        assert_eq!(
+            (used.common, used.per_client.len()),
+            (0, 0),
+            "clients without permits are removed"
+        );
     }
 }

@@ -60,7 +60,13 @@ impl Request {
         let message =
             hickory_server::server::Request::from_bytes(packet.to_vec(), (source, 0).into(), transport)
                 .map_err(|_| malformed())?;
-        let query = message.queries.queries().first().ok_or_else(malformed)?.original().clone();
+        let query = message
+            .queries
+            .queries()
+            .first()
+            .ok_or_else(malformed)?
+            .original()
+            .clone();
         let key = NameKey::of(&query.name).ok_or_else(malformed)?;
         // Reject a question that uses DNS name compression. Its compression pointer could only point into the query's
         // header. The response repeats the question verbatim after a different header, so the name would change.
@@ -93,7 +99,10 @@ impl Request {
 
     /// Returns the DO bit, with which the client requests DNSSEC records (RFC 3225).
     pub fn dnssec_ok(&self) -> bool {
-        self.message.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
+        self.message
+            .edns
+            .as_ref()
+            .is_some_and(|edns| edns.flags().dnssec_ok)
     }
 
     /// Returns the CD bit, with which the client accepts records that fail DNSSEC validation (RFC 4035).
@@ -112,7 +121,10 @@ impl Request {
         let response = match self.encode(answer, total) {
             Err(ProtoError::MaxBufferSizeExceeded(_)) => {
                 let counts: Vec<usize> = (1..total).collect();
-                self.encode(answer, counts.partition_point(|count| self.encode(answer, *count).is_ok()))
+                self.encode(
+                    answer,
+                    counts.partition_point(|count| self.encode(answer, *count).is_ok()),
+                )
             }
             response => response,
         };
@@ -140,7 +152,10 @@ impl Request {
         let response = MessageResponseBuilder::new(&self.message.queries, edns).build(
             metadata,
             answer.answers.iter().take(count),
-            answer.authorities.iter().take(count.saturating_sub(answer.answers.len())),
+            answer
+                .authorities
+                .iter()
+                .take(count.saturating_sub(answer.answers.len())),
             iter::empty(),
             answer.additionals.iter().take(count.saturating_sub(required)),
         );

@@ -20,7 +20,10 @@ pub struct NameKey {
 }
 
 impl NameKey {
-    const EMPTY: Self = Self { length: 0, bytes: [0; KEY_MAX] };
+    const EMPTY: Self = Self {
+        length: 0,
+        bytes: [0; KEY_MAX],
+    };
 
     /// Converts a decoded name into a key. Returns `None` if the name exceeds the DNS length limits.
     pub fn of(name: &Name) -> Option<Self> {
@@ -103,7 +106,9 @@ impl NameKey {
             }
             [rest @ .., b"ip6", b"arpa"] => {
                 let (nibbles, used) = digits::<32>(rest, nibble);
-                let address = nibbles.iter().fold(0, |bits, nibble| (bits << 4) | u128::from(*nibble));
+                let address = nibbles
+                    .iter()
+                    .fold(0, |bits, nibble| (bits << 4) | u128::from(*nibble));
                 (Ipv6Net::new(address.into(), 4 * used).ok()?.into(), used, rest)
             }
             _ => return None,
@@ -117,7 +122,10 @@ impl NameKey {
 /// Returns the parts, padded with zeros, and the number of labels parsed.
 fn digits<const COUNT: usize>(labels: &[&[u8]], read: fn(&[u8]) -> Option<u8>) -> ([u8; COUNT], u8) {
     let (mut digits, mut used) = ([0; COUNT], 0);
-    for (to, digit) in digits.iter_mut().zip(labels.iter().rev().map_while(|label| read(label))) {
+    for (to, digit) in digits
+        .iter_mut()
+        .zip(labels.iter().rev().map_while(|label| read(label)))
+    {
         *to = digit;
         used += 1;
     }
@@ -140,7 +148,8 @@ pub fn labels(name: &[u8]) -> Labels<'_> {
 /// Formats the name in dotted notation, for logs.
 impl fmt::Display for NameKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.labels().try_for_each(|label| write!(f, "{}.", label.escape_ascii()))
+        self.labels()
+            .try_for_each(|label| write!(f, "{}.", label.escape_ascii()))
     }
 }
 
@@ -210,7 +219,14 @@ mod tests {
 
     #[test]
     fn parse_rejects_invalid_names() {
-        for text in ["", "..", "a..b", ".a", &"x".repeat(64), &vec!["x".repeat(63); 4].join(".")] {
+        for text in [
+            "",
+            "..",
+            "a..b",
+            ".a",
+            &"x".repeat(64),
+            &vec!["x".repeat(63); 4].join("."),
+        ] {
             assert!(NameKey::parse(text).is_none(), "{text}");
         }
     }
@@ -218,13 +234,20 @@ mod tests {
     #[test]
     fn dns_name_can_be_split_before_its_last_label() {
         let last = |text| split_last(key(text).as_bytes()).map(|(rest, last)| (rest.to_vec(), last.to_vec()));
-        assert_eq!(last("tasks.web.net"), Some((b"\x05tasks\x03web".to_vec(), b"\x03net".to_vec())));
+        assert_eq!(
+            last("tasks.web.net"),
+            Some((b"\x05tasks\x03web".to_vec(), b"\x03net".to_vec()))
+        );
         assert_eq!(last("web"), None);
     }
 
     #[test]
     fn host_part_of_name_excludes_leading_labels_that_start_with_underscore() {
-        for (name, host) in [("_80._tcp.web.net", "web.net"), ("_tcp.web", "web"), ("web._tcp", "web._tcp")] {
+        for (name, host) in [
+            ("_80._tcp.web.net", "web.net"),
+            ("_tcp.web", "web"),
+            ("web._tcp", "web._tcp"),
+        ] {
             assert_eq!(key(name).host(), key(host).as_bytes(), "{name}");
         }
         assert!(key("_80._tcp").host().is_empty());
@@ -233,16 +256,25 @@ mod tests {
     #[test]
     fn domain_suffix_matches_only_at_label_boundary() {
         let before = |name, domain| key(name).strip_domain(key(domain).as_bytes()).map(<[u8]>::to_vec);
-        assert_eq!(before("tasks.web.corp.example", "corp.example"), Some(b"\x05tasks\x03web".to_vec()));
-        for (name, domain) in
-            [("corp.example", "corp.example"), ("web.xcorp", "corp"), ("a", "b.c"), ("a.b", "a")]
-        {
+        assert_eq!(
+            before("tasks.web.corp.example", "corp.example"),
+            Some(b"\x05tasks\x03web".to_vec())
+        );
+        for (name, domain) in [
+            ("corp.example", "corp.example"),
+            ("web.xcorp", "corp"),
+            ("a", "b.c"),
+            ("a.b", "a"),
+        ] {
             assert_eq!(before(name, domain), None, "{name} {domain}");
         }
         // This single label ends in the wire-format bytes of `corp`. It is not a subdomain of `corp`, because the match
         // does not start at a label boundary.
         let odd = Name::from_labels([b"a\x04corp".as_slice()]).unwrap();
-        assert_eq!(NameKey::of(&odd).unwrap().strip_domain(key("corp").as_bytes()), None);
+        assert_eq!(
+            NameKey::of(&odd).unwrap().strip_domain(key("corp").as_bytes()),
+            None
+        );
     }
 
     #[test]
@@ -261,7 +293,11 @@ mod tests {
             ("8.b.d.0.1.0.0.2.ip6.arpa", "2001:db8::/32", true),
             ("ip6.arpa", "::/0", true),
         ] {
-            assert_eq!(key(name).reverse_range(), Some((range.parse().unwrap(), is_own)), "{name}");
+            assert_eq!(
+                key(name).reverse_range(),
+                Some((range.parse().unwrap(), is_own)),
+                "{name}"
+            );
         }
         for no in ["4.3.2.10.in-addr.example", "arpa", "4.3.2.10.arpa"] {
             assert_eq!(key(no).reverse_range(), None, "{no}");

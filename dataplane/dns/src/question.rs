@@ -43,11 +43,16 @@ impl Question {
         let kind = match (kind, address) {
             ("", Some(_)) => RecordType::PTR,
             ("", None) => RecordType::A,
-            (text, _) => {
-                text.to_ascii_uppercase().parse().map_err(|_| QuestionError::Kind(text.to_owned()))?
-            }
+            (text, _) => text
+                .to_ascii_uppercase()
+                .parse()
+                .map_err(|_| QuestionError::Kind(text.to_owned()))?,
         };
-        Ok(Self { task, name: named.to_ascii(), kind: kind.into() })
+        Ok(Self {
+            task,
+            name: named.to_ascii(),
+            kind: kind.into(),
+        })
     }
 }
 
@@ -119,7 +124,10 @@ mod tests {
         let read = |name, kind| Question::parse(None, name, kind).map(|asked| (asked.name, asked.kind));
         assert_eq!(read("web", ""), Ok(("web".to_owned(), 1)));
         assert_eq!(read("_80._tcp.web", "srv"), Ok(("_80._tcp.web".to_owned(), 33)));
-        assert_eq!(read("10.0.1.2", ""), Ok(("2.1.0.10.in-addr.arpa.".to_owned(), 12)));
+        assert_eq!(
+            read("10.0.1.2", ""),
+            Ok(("2.1.0.10.in-addr.arpa.".to_owned(), 12))
+        );
         assert_eq!(read("a..b", ""), Err(QuestionError::Name("a..b".to_owned())));
         assert_eq!(read("web", "nope"), Err(QuestionError::Kind("nope".to_owned())));
     }

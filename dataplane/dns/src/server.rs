@@ -86,15 +86,41 @@ struct Resources {
 }
 
 impl Resources {
-    fn open(Args { node, state, hold, maps }: Args) -> Result<Self, Error> {
-        let egress = maps.as_deref().map(EgressPolicy::open).transpose().map_err(io::Error::other);
-        let egress = egress.map_err(Error::io("open the network policy maps"))?.unwrap_or_default();
-        let rejections = maps.as_deref().map(Rejections::open).transpose().map_err(io::Error::other);
-        let rejections = rejections.map_err(Error::io("open the map of DNS budgets"))?.unwrap_or_default();
+    fn open(
+        Args {
+            node,
+            state,
+            hold,
+            maps,
+        }: Args,
+    ) -> Result<Self, Error> {
+        let egress = maps
+            .as_deref()
+            .map(EgressPolicy::open)
+            .transpose()
+            .map_err(io::Error::other);
+        let egress = egress
+            .map_err(Error::io("open the network policy maps"))?
+            .unwrap_or_default();
+        let rejections = maps
+            .as_deref()
+            .map(Rejections::open)
+            .transpose()
+            .map_err(io::Error::other);
+        let rejections = rejections
+            .map_err(Error::io("open the map of DNS budgets"))?
+            .unwrap_or_default();
         let reservation = hold.map(PortReservation::new).transpose();
         let reservation = reservation.map_err(Error::io("reserve the daemon's cluster port"))?;
         let (file, saved) = table_file::open(&state).map_err(Error::file("open", &state))?;
-        Ok(Self { host: node.map(host_listener::open), reservation, egress, rejections, state: file, saved })
+        Ok(Self {
+            host: node.map(host_listener::open),
+            reservation,
+            egress,
+            rejections,
+            state: file,
+            saved,
+        })
     }
 }
 
@@ -129,7 +155,14 @@ impl Service for Server {
     }
 
     fn start(sockets: Descriptors, resources: Resources, drain: &Drain) -> io::Result<Self> {
-        let Resources { host, reservation, egress, rejections, state, saved } = resources;
+        let Resources {
+            host,
+            reservation,
+            egress,
+            rejections,
+            state,
+            saved,
+        } = resources;
         let mut server = Self {
             resolver: Arc::new(Resolver::with_maps(egress, rejections)),
             table_writer: Arc::new(TableWriter::new(state)),
@@ -137,7 +170,10 @@ impl Service for Server {
             publishing: Mutex::default(),
         };
         if let Some(table) = table_file::decode(&saved) {
-            tracing::info!(version = table.version, "restored the DNS table from the state file");
+            tracing::info!(
+                version = table.version,
+                "restored the DNS table from the state file"
+            );
             server.resolver.publish(&table);
         }
         server.listen(sockets.map(Some), ClientKind::Tasks, drain)?;
@@ -175,7 +211,10 @@ impl Service for Server {
 
     fn unbound(resources: &Resources) -> Vec<u8> {
         let sockets = (0..).zip(resources.host.iter().flatten());
-        sockets.filter(|(_, socket)| socket.is_none()).map(|(index, _)| index).collect()
+        sockets
+            .filter(|(_, socket)| socket.is_none())
+            .map(|(index, _)| index)
+            .collect()
     }
 
     async fn flush(&self) {
@@ -194,11 +233,17 @@ impl Server {
         if let Some(socket) = udp {
             let (socket, progress) = (Arc::new(UdpSocket::from_std(socket.into())?), Progress::default());
             self.loops.push(progress.clone());
-            drain.spawn("DNS over UDP", udp::serve(resolver(), socket, kind, drain.clone(), progress));
+            drain.spawn(
+                "DNS over UDP",
+                udp::serve(resolver(), socket, kind, drain.clone(), progress),
+            );
         }
         if let Some(listener) = tcp {
             let listener = TcpListener::from_std(listener.into())?;
-            drain.spawn("DNS over TCP", tcp::serve(resolver(), listener, kind, drain.clone()));
+            drain.spawn(
+                "DNS over TCP",
+                tcp::serve(resolver(), listener, kind, drain.clone()),
+            );
         }
         Ok(())
     }
@@ -231,7 +276,12 @@ impl Server {
         // Include recently removed services in the state file. Otherwise, a restarted DNS server would forward queries
         // for those services to the upstream resolvers. After a restart, the server treats the services as existing
         // until the daemon sends the next DNS table.
-        table.services.extend(self.resolver.table().iter().flat_map(|index| index.former_services()));
+        table.services.extend(
+            self.resolver
+                .table()
+                .iter()
+                .flat_map(|index| index.former_services()),
+        );
         self.table_writer.save(Arc::new(table));
         let unusable = u32::try_from(unusable.len()).unwrap_or(u32::MAX);
         CommandReply::Published(Published { version, unusable })

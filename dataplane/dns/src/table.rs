@@ -32,7 +32,7 @@ pub const NODE_ZONE: ZoneId = 0;
 ///
 /// let mut zone = Zone { network: "front".to_owned(), ..Zone::default() };
 /// let vip = std::net::IpAddr::from([10, 0, 1, 2]);
-/// zone.names.insert("web".to_owned(), NameTarget { kind: NameKind::Service, addresses: vec![vip] });
+/// zone.names.insert("web".to_owned(), NameTarget::new(NameKind::Service, vec![vip]));
 /// let mut new = Table { version: 1, ..Table::default() };
 /// new.zones.insert(4097, zone);
 ///
@@ -89,7 +89,10 @@ pub struct TableUpdate {
 impl Table {
     /// Returns the update that turns this table into `new`.
     pub fn diff(&self, new: &Self) -> TableUpdate {
-        TableUpdate { added: new.without(self), removed: self.without(new) }
+        TableUpdate {
+            added: new.without(self),
+            removed: self.without(new),
+        }
     }
 
     /// Applies an update to this table. Entries that the update does not mention are kept, except in zones that the
@@ -97,25 +100,41 @@ impl Table {
     pub fn apply(&mut self, TableUpdate { added, removed }: TableUpdate) {
         let mut old = std::mem::replace(self, added);
         for (id, zone) in &mut self.zones {
-            let (Some(old), Some(removed)) = (old.zones.remove(id), removed.zones.get(id)) else { continue };
+            let (Some(old), Some(removed)) = (old.zones.remove(id), removed.zones.get(id)) else {
+                continue;
+            };
             zone.names = patched(old.names, &removed.names, &zone.names);
             zone.pointers = patched(old.pointers, &removed.pointers, &zone.pointers);
             zone.ports = patched(old.ports, &removed.ports, &zone.ports);
         }
-        self.services = old.services.relative_complement(removed.services).union(self.services.clone());
+        self.services = old
+            .services
+            .relative_complement(removed.services)
+            .union(self.services.clone());
     }
 
     fn without(&self, other: &Self) -> Self {
         let mut rest = self.clone();
-        for (zone, other) in rest.zones.iter_mut().filter_map(|(id, zone)| Some((zone, other.zones.get(id)?)))
+        for (zone, other) in rest
+            .zones
+            .iter_mut()
+            .filter_map(|(id, zone)| Some((zone, other.zones.get(id)?)))
         {
             zone.names = added_or_changed(&other.names, &zone.names);
             zone.pointers = added_or_changed(&other.pointers, &zone.pointers);
             zone.ports = added_or_changed(&other.ports, &zone.ports);
         }
-        let added =
-            |item| if let ordset::DiffItem::Add(digest) = item { Some(String::clone(digest)) } else { None };
-        Self { services: other.services.diff(&self.services).filter_map(added).collect(), ..rest }
+        let added = |item| {
+            if let ordset::DiffItem::Add(digest) = item {
+                Some(String::clone(digest))
+            } else {
+                None
+            }
+        };
+        Self {
+            services: other.services.diff(&self.services).filter_map(added).collect(),
+            ..rest
+        }
     }
 }
 
@@ -125,7 +144,10 @@ fn added_or_changed<K: Ord + Clone, V: PartialEq + Clone>(
 ) -> OrdMap<K, V> {
     use ordmap::DiffItem::{Add, Remove, Update};
     let entries = old.diff(new).filter_map(|item| match item {
-        Add(key, value) | Update { new: (key, value), .. } => Some((key.clone(), value.clone())),
+        Add(key, value)
+        | Update {
+            new: (key, value), ..
+        } => Some((key.clone(), value.clone())),
         Remove(..) => None,
     });
     entries.collect()
@@ -145,7 +167,10 @@ fn patched<K: Ord + Clone, V: Clone>(
 /// recognize a query for any service without being sent every name. Hashing does not keep the other names secret,
 /// because the node can guess a name and compare the hash.
 pub fn service_digest(name: impl AsRef<[u8]>) -> String {
-    format!("{:016x}", u64::from_be_bytes(Sha256::digest(name).as_chunks().0[0]))
+    format!(
+        "{:016x}",
+        u64::from_be_bytes(Sha256::digest(name).as_chunks().0[0])
+    )
 }
 
 /// The DNS settings of one client: a task, or all host processes together.
@@ -178,6 +203,9 @@ pub struct Client {
     /// Name of the task's service. Empty for standalone containers and host processes.
     #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub service: String,
+    /// Name of the task's stack, whose names it finds first. Empty if it has none.
+    #[cbor(n(8), skip_if = "mesh_encoding::is_default")]
+    pub stack: String,
 }
 
 /// The DNS records of one network.
@@ -213,6 +241,20 @@ pub struct NameTarget {
     pub kind: NameKind,
     #[n(1)]
     pub addresses: Vec<IpAddr>,
+    /// The meaning of the name for the clients of each stack whose services have it. These entries have no stacks themselves.
+    #[cbor(n(2), skip_if = "mesh_encoding::is_default")]
+    pub stacks: BTreeMap<String, NameTarget>,
+}
+
+impl NameTarget {
+    /// Creates a target that belongs to no stack.
+    pub fn new(kind: NameKind, addresses: Vec<IpAddr>) -> Self {
+        Self {
+            kind,
+            addresses,
+            stacks: BTreeMap::new(),
+        }
+    }
 }
 
 /// The kind of a DNS name.

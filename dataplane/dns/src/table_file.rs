@@ -38,15 +38,25 @@ pub fn open(path: &Path) -> io::Result<(File, Vec<u8>)> {
 }
 
 fn body(bytes: &[u8]) -> Result<&[u8], &'static str> {
-    let rest = bytes.strip_prefix(FORMAT).ok_or("unknown header or format version")?;
-    let (digest, body) = rest.split_at_checked(DIGEST_LENGTH).ok_or("the file is truncated")?;
-    if Sha256::digest(body).as_slice() == digest { Ok(body) } else { Err("checksum mismatch") }
+    let rest = bytes
+        .strip_prefix(FORMAT)
+        .ok_or("unknown header or format version")?;
+    let (digest, body) = rest
+        .split_at_checked(DIGEST_LENGTH)
+        .ok_or("the file is truncated")?;
+    if Sha256::digest(body).as_slice() == digest {
+        Ok(body)
+    } else {
+        Err("checksum mismatch")
+    }
 }
 
 /// Decodes the body that [`open`] returned. Returns `None` if it is empty or invalid.
 pub fn decode(body: &[u8]) -> Option<Table> {
     let table = (!body.is_empty()).then(|| mesh_encoding::decode(body))?;
-    table.inspect_err(|error| tracing::error!(%error, "cannot decode the saved DNS table")).ok()
+    table
+        .inspect_err(|error| tracing::error!(%error, "cannot decode the saved DNS table"))
+        .ok()
 }
 
 /// Replaces the file's table. After a failure, the file holds no table.

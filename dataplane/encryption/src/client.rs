@@ -16,7 +16,12 @@ pub struct Launch(Location);
 impl Launch {
     /// Describes a server that has the control socket `control` and listens on all addresses.
     pub fn new(control: PathBuf) -> Self {
-        Self(Location { control, listen: (ANY, ENCRYPTION_PORT).into(), second_port: None, netns: None })
+        Self(Location {
+            control,
+            listen: (ANY, ENCRYPTION_PORT).into(),
+            second_port: None,
+            netns: None,
+        })
     }
 }
 

@@ -8,8 +8,8 @@
 //! | 0 | A piece of any other frame (`pieces.rs`) |
 //! | 1 | Whole frames, each after its length (2 bytes) |
 //! | 2 | One segment of a large TCP frame (`segments.rs`) |
-//! | 3 | A [`Probe`], which is padded to the size that it tests |
-//! | 4 | The reply to a probe, with the same fields |
+//! | 3 | A [`Probe`], and the sender's withdrawal report after its length (2 bytes), padded to the size that the probe tests |
+//! | 4 | The reply to a probe, with the same fields and the replying node's report |
 //! | 5 | A node's number (4 bytes), and a datagram that the receiver should relay to that node |
 //! | 6 | A node's number, and a datagram that the sender has relayed from that node |
 //! | 7 | The number of a node whose addresses the sender requests from a relay |
@@ -19,6 +19,8 @@ mod pieces;
 mod segments;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use mesh_abi::probe::REPORT_LEN;
 
 use self::pieces::Reassembler;
 use self::segments::Run;
@@ -96,7 +98,10 @@ pub struct Encoder {
 impl Encoder {
     /// Creates an encoder. `random` keeps the peer from mixing up frames from before and after a restart.
     pub fn new(random: u64) -> Self {
-        Self { number: random, ..Self::default() }
+        Self {
+            number: random,
+            ..Self::default()
+        }
     }
 
     /// Adds `frame` to the message that [`Self::take_packed`] returns. Returns `false` if the frame does not fit.
@@ -129,12 +134,12 @@ impl Encoder {
     pub fn control(&mut self, control: &Control, mtu: u16) -> &[u8] {
         let buffer = &mut self.message;
         match *control {
-            Control::Probe(probe) => {
-                let mut body = probe.encode();
+            Control::Probe(probe, report) => {
+                let mut body = probe.encode(report);
                 body.resize(usize::from(mtu).saturating_sub(OUTER + HEADER).max(body.len()), 0);
                 encode(buffer, PROBE, &[&body])
             }
-            Control::Reply(probe) => encode(buffer, REPLY, &[&probe.encode()]),
+            Control::Reply(probe, report) => encode(buffer, REPLY, &[&probe.encode(report)]),
             Control::Forward(node, datagram) => encode(buffer, FORWARD, &[&node.octets(), datagram]),
             Control::Forwarded(node, datagram) => encode(buffer, FORWARDED, &[&node.octets(), datagram]),
             Control::Locate(node) => encode(buffer, LOCATE, &[&node.octets()]),
@@ -143,7 +148,11 @@ impl Encoder {
                     IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                     IpAddr::V6(ip) => ip,
                 };
-                encode(buffer, LOCATED, &[&node.octets(), &ip.octets(), &address.port().to_be_bytes()])
+                encode(
+                    buffer,
+                    LOCATED,
+                    &[&node.octets(), &ip.octets(), &address.port().to_be_bytes()],
+                )
             }
         }
     }
@@ -163,23 +172,39 @@ pub struct Probe {
 }
 
 impl Probe {
-    fn encode(self) -> Vec<u8> {
+    fn encode(self, report: &[u8]) -> Vec<u8> {
         let [size, route] = [self.size, self.route].map(u16::to_be_bytes);
-        [&size[..], &route, &self.sent.to_be_bytes(), &[self.reports_silence.into()]].concat()
+        [
+            &size[..],
+            &route,
+            &self.sent.to_be_bytes(),
+            &[self.reports_silence.into()],
+            &length_bytes(report.len()),
+            report,
+        ]
+        .concat()
     }
 
-    fn decode(body: &[u8]) -> Option<Self> {
-        let [s0, s1, r0, r1, sent @ .., flags] = *body.first_chunk::<9>()?;
-        let [size, route] = [[s0, s1], [r0, r1]].map(u16::from_be_bytes);
-        Some(Self { size, route, sent: u32::from_be_bytes(sent), reports_silence: flags & 1 != 0 })
+    /// Returns the probe and the sender's report. The padding of a node that sends no reports reads as an empty report.
+    fn decode(body: &[u8]) -> Option<(Self, &[u8])> {
+        let (&[s0, s1, r0, r1, sent @ .., flags, l0, l1], rest) = body.split_first_chunk::<11>()?;
+        let [size, route, length] = [[s0, s1], [r0, r1], [l0, l1]].map(u16::from_be_bytes);
+        let report = rest.get(..usize::from(length).min(REPORT_LEN))?;
+        let probe = Self {
+            size,
+            route,
+            sent: u32::from_be_bytes(sent),
+            reports_silence: flags & 1 != 0,
+        };
+        Some((probe, report))
     }
 }
 
 /// A message of the kinds 3 to 8, which carry no frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control<'a> {
-    Probe(Probe),
-    Reply(Probe),
+    Probe(Probe, &'a [u8]),
+    Reply(Probe, &'a [u8]),
     Forward(Ipv4Addr, &'a [u8]),
     Forwarded(Ipv4Addr, &'a [u8]),
     Locate(Ipv4Addr),
@@ -188,10 +213,12 @@ pub enum Control<'a> {
 
 impl<'a> Control<'a> {
     fn decode(kind: u8, body: &'a [u8]) -> Option<Self> {
-        let (node, rest) = body.split_first_chunk::<4>().map(|(node, rest)| (Ipv4Addr::from(*node), rest))?;
+        let (node, rest) = body
+            .split_first_chunk::<4>()
+            .map(|(node, rest)| (Ipv4Addr::from(*node), rest))?;
         match kind {
-            PROBE => Probe::decode(body).map(Self::Probe),
-            REPLY => Probe::decode(body).map(Self::Reply),
+            PROBE => Probe::decode(body).map(|(probe, report)| Self::Probe(probe, report)),
+            REPLY => Probe::decode(body).map(|(probe, report)| Self::Reply(probe, report)),
             FORWARD => Some(Self::Forward(node, rest)),
             FORWARDED => Some(Self::Forwarded(node, rest)),
             LOCATE => Some(Self::Locate(node)),
@@ -253,9 +280,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn probe_without_report_field_is_accepted() {
+        let fields = [0, 0, 0, 1, 0, 0, 0, 2, 0];
+        let mut message = encode(&mut Vec::new(), PROBE, &[&fields]).to_vec();
+        let control = Decoder::default().add(&mut message, |_| ());
+        assert!(matches!(
+            control,
+            Some(Control::Probe(
+                Probe {
+                    route: 1,
+                    sent: 2,
+                    ..
+                },
+                []
+            ))
+        ));
+    }
+
+    #[test]
     fn small_frames_share_a_message_in_order() {
         let (mut encoder, mut frames) = (Encoder::default(), Vec::new());
-        assert_eq!([1, 2, 3].map(|byte| encoder.pack(&[byte; 700], 1500)), [true, true, false]);
+        assert_eq!(
+            [1, 2, 3].map(|byte| encoder.pack(&[byte; 700], 1500)),
+            [true, true, false]
+        );
         let mut message = encoder.take_packed().unwrap().to_vec();
         Decoder::default().add(&mut message, |frame| frames.push(frame.to_vec()));
         assert_eq!(frames, [[1; 700], [2; 700]]);

@@ -81,6 +81,8 @@ impl Outbox {
 
     /// Removes the batches. Each consists of its route, its concatenated datagrams and their size.
     pub fn drain(&mut self) -> impl Iterator<Item = (Hop, &[u8], usize)> {
-        self.batches.drain(..).map(|(hop, range, size)| (hop, &self.bytes[range], size))
+        self.batches
+            .drain(..)
+            .map(|(hop, range, size)| (hop, &self.bytes[range], size))
     }
 }

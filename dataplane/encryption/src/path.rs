@@ -78,7 +78,11 @@ impl Candidate {
     fn beats(&self, current: &Self, preferred: Option<Route>) -> bool {
         let is_preferred = preferred == Some(self.hop.route());
         let with_margin = self.round_trip.map(|time| {
-            if is_preferred { time.saturating_sub(MARGIN / 2) } else { time + time / 4 + MARGIN }
+            if is_preferred {
+                time.saturating_sub(MARGIN / 2)
+            } else {
+                time + time / 4 + MARGIN
+            }
         });
         (self.is_relayed(), with_margin) < (current.is_relayed(), current.round_trip)
     }
@@ -108,6 +112,9 @@ pub struct Path {
     has_answered: bool,
     /// Whether the peer has reported that it receives nothing from this node.
     is_unheard: bool,
+    /// The peer's latest withdrawal report, which is `None` from a silence until the next probe or reply. The peer stays
+    /// lost meanwhile, because it may have rebooted.
+    withdrawals: Option<Vec<u8>>,
     /// Number of further rounds in which sizes are probed.
     busy: u8,
     /// The largest size that was confirmed in each of the last busy rounds, newest first.
@@ -119,7 +126,9 @@ impl Path {
     /// Replaces the configured routes, of which the first is preferred.
     pub fn configure(&mut self, hops: &[Hop]) {
         self.preferred = hops.first().map(|hop| hop.route());
-        self.candidates.iter_mut().for_each(|known| known.is_configured = false);
+        self.candidates
+            .iter_mut()
+            .for_each(|known| known.is_configured = false);
         for &hop in hops {
             match self.find(hop.route()) {
                 Some(index) => self.candidates[index].is_configured = true,
@@ -130,7 +139,9 @@ impl Path {
     }
 
     fn find(&self, route: Route) -> Option<usize> {
-        self.candidates.iter().position(|known| known.hop.route() == route)
+        self.candidates
+            .iter()
+            .position(|known| known.hop.route() == route)
     }
 
     fn add(&mut self, hop: Hop, is_configured: bool) {
@@ -146,8 +157,10 @@ impl Path {
 
     /// Forgets the oldest routes that are neither configured nor in use, until `limit` such routes remain.
     fn keep_learned(&mut self, limit: usize) {
-        while let Some(index) =
-            (1..self.candidates.len()).rev().filter(|index| !self.candidates[*index].is_configured).nth(limit)
+        while let Some(index) = (1..self.candidates.len())
+            .rev()
+            .filter(|index| !self.candidates[*index].is_configured)
+            .nth(limit)
         {
             self.candidates.remove(index);
         }
@@ -182,13 +195,26 @@ impl Path {
         self.is_unheard = probe.reports_silence;
     }
 
+    /// Records the withdrawal report in a probe or a reply.
+    pub fn reported(&mut self, report: &[u8]) {
+        report.clone_into(self.withdrawals.get_or_insert_default());
+    }
+
     /// Records the reply to `probe`. `clock` is the current time on the scale of [`Probe::sent`].
     pub fn replied(&mut self, probe: Probe, clock: u32) {
-        let Some(index) = self.candidates.iter().position(|known| known.id == probe.route) else { return };
-        let (sample, route) =
-            (Duration::from_micros(clock.wrapping_sub(probe.sent).into()), &mut self.candidates[index]);
+        let Some(index) = self.candidates.iter().position(|known| known.id == probe.route) else {
+            return;
+        };
+        let (sample, route) = (
+            Duration::from_micros(clock.wrapping_sub(probe.sent).into()),
+            &mut self.candidates[index],
+        );
         // Queues only ever add delay, so believe a lower sample at once.
-        route.round_trip = Some(route.round_trip.map_or(sample, |old| sample.min((old * 7 + sample) / 8)));
+        route.round_trip = Some(
+            route
+                .round_trip
+                .map_or(sample, |old| sample.min((old * 7 + sample) / 8)),
+        );
         (route.unanswered, self.has_answered, self.is_unheard) = (0, true, false);
         if index == 0 {
             self.confirmed[0] = self.confirmed[0].max(probe.size);
@@ -210,7 +236,9 @@ impl Path {
     /// Returns the route in use, and the MTU for the framing on that route.
     pub fn current(&self) -> Option<(Hop, u16)> {
         let size = self.mtu.unwrap_or(BASE_MTU).min(self.limit);
-        self.candidates.first().map(|route| (route.hop, framing_mtu(route.hop.route(), size)))
+        self.candidates
+            .first()
+            .map(|route| (route.hop, framing_mtu(route.hop.route(), size)))
     }
 
     pub fn hops(&self) -> impl Iterator<Item = Hop> {
@@ -218,7 +246,10 @@ impl Path {
     }
 
     pub fn working_routes(&self) -> impl Iterator<Item = Route> {
-        self.candidates.iter().filter(|route| route.works()).map(|route| route.hop.route())
+        self.candidates
+            .iter()
+            .filter(|route| route.works())
+            .map(|route| route.hop.route())
     }
 
     /// Returns whether the peer has missed a whole round, as it does when it has lost its sessions.
@@ -234,20 +265,25 @@ impl Path {
     /// Returns whether this round searches for a direct route because none works.
     pub fn seeks_direct_route(&self) -> bool {
         self.round.is_multiple_of(SEARCH_ROUNDS.0)
-            && !self.candidates.first().is_some_and(|route| route.works() && !route.is_relayed())
+            && !self
+                .candidates
+                .first()
+                .is_some_and(|route| route.works() && !route.is_relayed())
     }
 
     pub fn status(&self) -> PeerStatus {
         match self.candidates.first().filter(|_| self.has_answered) {
             None => PeerStatus::default(),
-            Some(_) if self.is_silent() || self.is_unheard => {
-                PeerStatus { liveness: Liveness::Lost, ..PeerStatus::default() }
-            }
+            Some(_) if self.is_silent() || self.is_unheard || self.withdrawals.is_none() => PeerStatus {
+                liveness: Liveness::Lost,
+                ..PeerStatus::default()
+            },
             Some(route) => PeerStatus {
                 liveness: Liveness::Up,
                 route: Some(route.hop.route()),
                 round_trip: route.round_trip,
                 mtu: self.mtu.map(|mtu| mtu.min(self.limit)),
+                withdrawals: self.withdrawals.clone().filter(|report| !report.is_empty()),
             },
         }
     }
@@ -255,20 +291,38 @@ impl Path {
     /// Starts a round, and returns its probes. `clock` is the value for [`Probe::sent`].
     pub fn round(&mut self, clock: u32) -> Vec<(Hop, Probe)> {
         (self.round, self.silence) = (self.round.wrapping_add(1), self.silence.saturating_add(1));
-        let Some(current) = self.candidates.first() else { return Vec::new() };
+        let Some(current) = self.candidates.first() else {
+            return Vec::new();
+        };
         let (reports_silence, in_use) = (self.is_silent(), current.id);
+        if reports_silence {
+            self.withdrawals = None;
+        }
         let is_overdue = !reports_silence && (current.unanswered > 0 || current.round_trip.is_none());
         let searches = is_overdue || self.seeks_direct_route() || self.round.is_multiple_of(SEARCH_ROUNDS.1);
         let mut sizes = vec![0; if is_overdue { PROBES_WHEN_OVERDUE } else { 1 }];
         if !reports_silence {
             sizes.extend(self.sizes());
         }
-        self.candidates.retain(|it| it.is_configured || it.id == in_use || it.unanswered < FORGET_AFTER);
+        self.candidates
+            .retain(|it| it.is_configured || it.id == in_use || it.unanswered < FORGET_AFTER);
         let mut probes = Vec::new();
-        for route in self.candidates.iter_mut().filter(|route| searches || route.id == in_use) {
+        for route in self
+            .candidates
+            .iter_mut()
+            .filter(|route| searches || route.id == in_use)
+        {
             route.unanswered = route.unanswered.saturating_add(1);
             for &size in if route.id == in_use { &sizes[..] } else { &[0] } {
-                probes.push((route.hop, Probe { size, route: route.id, sent: clock, reports_silence }));
+                probes.push((
+                    route.hop,
+                    Probe {
+                        size,
+                        route: route.id,
+                        sent: clock,
+                        reports_silence,
+                    },
+                ));
             }
         }
         probes
@@ -279,12 +333,23 @@ impl Path {
         if self.mtu.is_none() || self.round.is_multiple_of(IDLE_ROUNDS) {
             self.busy = self.busy.max(BUSY_ROUNDS / 4);
         }
-        let Some(busy) = self.busy.checked_sub(1) else { return Vec::new() };
-        self.mtu = self.confirmed.into_iter().max().filter(|largest| *largest >= MTU_MIN);
+        let Some(busy) = self.busy.checked_sub(1) else {
+            return Vec::new();
+        };
+        self.mtu = self
+            .confirmed
+            .into_iter()
+            .max()
+            .filter(|largest| *largest >= MTU_MIN);
         let (limit, last) = (self.limit, self.confirmed[0]);
         self.confirmed.rotate_right(1);
         (self.confirmed[0], self.busy) = (0, busy);
-        SIZES.into_iter().rev().filter(|size| (last..limit).contains(size)).chain([limit]).collect()
+        SIZES
+            .into_iter()
+            .rev()
+            .filter(|size| (last..limit).contains(size))
+            .chain([limit])
+            .collect()
     }
 }
 
@@ -297,7 +362,10 @@ mod tests {
     }
 
     fn path(routes: &[Hop]) -> Path {
-        let mut path = Path { limit: 1500, ..Path::default() };
+        let mut path = Path {
+            limit: 1500,
+            ..Path::default()
+        };
         path.configure(routes);
         path
     }
@@ -310,6 +378,7 @@ mod tests {
                 if let Some(millis) = network(hop, probe.size) {
                     path.heard(hop);
                     path.replied(probe, millis * 1000);
+                    path.reported(&[]);
                 }
             }
         }
@@ -334,6 +403,17 @@ mod tests {
     }
 
     #[test]
+    fn lost_peer_returns_only_with_its_report() {
+        let mut path = path(&[direct(1)]);
+        run(&mut path, 1, |_, _| Some(1));
+        run(&mut path, 5, |_, _| None);
+        path.heard(direct(1));
+        assert_eq!(path.status().liveness, Liveness::Lost);
+        path.reported(&[7]);
+        assert_eq!(path.status().withdrawals, Some(vec![7]));
+    }
+
+    #[test]
     fn idle_path_gets_one_small_probe() {
         let mut path = path(&[direct(1), direct(2)]);
         run(&mut path, 2, |_, _| Some(1));
@@ -344,7 +424,10 @@ mod tests {
     #[test]
     fn route_changes_only_for_a_clearly_better_one() {
         let routes = [
-            Hop::Relayed { relay: [192, 0, 2, 9].into(), peer: [192, 0, 2, 1].into() },
+            Hop::Relayed {
+                relay: [192, 0, 2, 9].into(),
+                peer: [192, 0, 2, 1].into(),
+            },
             direct(1),
             direct(2),
         ];
@@ -358,7 +441,11 @@ mod tests {
         ] {
             let time =
                 |route, _| Some(times[routes.iter().position(|it| *it == route)?]).filter(|it| *it > 0);
-            assert_eq!(run(&mut path, rounds, time).route, Some(routes[best].route()), "{times:?}");
+            assert_eq!(
+                run(&mut path, rounds, time).route,
+                Some(routes[best].route()),
+                "{times:?}"
+            );
         }
     }
 

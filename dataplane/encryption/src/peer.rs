@@ -38,7 +38,12 @@ impl Pair {
         // The router has already limited the rate of a handshake when it has identified the sender.
         let unlimited = Arc::new(RateLimiter::new(&keys.0.0.into(), u64::MAX));
         let tunnel = Tunn::new(own.secret(), keys.1.0.into(), None, None, index, Some(unlimited));
-        Self { keys, index, tunnel, initiated: None }
+        Self {
+            keys,
+            index,
+            tunnel,
+            initiated: None,
+        }
     }
 
     /// Encrypts `message` into `outbox`. The pair must have a session.
@@ -55,6 +60,8 @@ impl Pair {
 pub struct Peer {
     pub path: Path,
     pub decoder: Decoder,
+    /// This node's withdrawal report, which the probes to the peer carry.
+    pub own_withdrawals: Vec<u8>,
     /// The key pairs, newest first.
     pub pairs: Vec<Pair>,
     /// The position in `pairs` of the newest pair with a session.
@@ -66,11 +73,17 @@ pub struct Peer {
 impl Peer {
     /// Creates a peer without keys. `random` is the argument of [`Encoder::new`].
     pub fn new(random: u64) -> Self {
-        Self { encoder: Encoder::new(random), ..Self::default() }
+        Self {
+            encoder: Encoder::new(random),
+            ..Self::default()
+        }
     }
 
     fn find_session(&mut self) {
-        self.session = self.pairs.iter().position(|pair| pair.tunnel.time_since_last_handshake().is_some());
+        self.session = self
+            .pairs
+            .iter()
+            .position(|pair| pair.tunnel.time_since_last_handshake().is_some());
     }
 
     /// Runs the `WireGuard` timers and drops queued frames that have expired. Call this after changing `pairs`.
@@ -79,7 +92,10 @@ impl Peer {
     /// than the pair in use.
     pub fn run_timers(&mut self, outbox: &mut Outbox, now: Instant) {
         let (mut buffer, mut is_superseded) = ([0; 256], false);
-        for Pair { tunnel, initiated, .. } in &mut self.pairs {
+        for Pair {
+            tunnel, initiated, ..
+        } in &mut self.pairs
+        {
             let mut broadcast = |result: TunnResult| {
                 if let TunnResult::WriteToNetwork(datagram) = result {
                     self.path.hops().for_each(|hop| outbox.push(hop, datagram));
@@ -102,9 +118,14 @@ impl Peer {
     /// Sends one round of probes.
     pub fn probe(&mut self, outbox: &mut Outbox, clock: u32) {
         let probes = self.path.round(clock);
-        let Some(pair) = self.session.map(|index| &mut self.pairs[index]) else { return };
+        let Some(pair) = self.session.map(|index| &mut self.pairs[index]) else {
+            return;
+        };
         for (hop, probe) in probes {
-            let message = self.encoder.control(&Control::Probe(probe), framing_mtu(hop.route(), probe.size));
+            let message = self.encoder.control(
+                &Control::Probe(probe, &self.own_withdrawals),
+                framing_mtu(hop.route(), probe.size),
+            );
             pair.seal(message, hop, outbox);
         }
     }
@@ -119,7 +140,8 @@ impl Peer {
     /// Sends a frame, or queues it if there is no session. A small frame waits for [`Self::send_packed`].
     pub fn send(&mut self, frame: &[u8], outbox: &mut Outbox, now: Instant) {
         let Some((index, (hop, mtu))) = self.session.zip(self.path.current()) else {
-            self.queued.extend((self.queued.len() < QUEUE.0).then(|| (now, frame.to_vec())));
+            self.queued
+                .extend((self.queued.len() < QUEUE.0).then(|| (now, frame.to_vec())));
             return;
         };
         loop {
@@ -130,7 +152,8 @@ impl Peer {
                 break;
             }
         }
-        self.encoder.split(frame, mtu, |message| self.pairs[index].seal(message, hop, outbox));
+        self.encoder
+            .split(frame, mtu, |message| self.pairs[index].seal(message, hop, outbox));
         self.path.sent(frame.len());
     }
 

@@ -12,7 +12,7 @@ use crate::keys::{PrivateKey, PublicKey};
 pub const SUBCOMMAND: &str = "encryption-server";
 
 /// Version of the control protocol. Increment it when [`Settings`] or the reply changes.
-pub const PROTOCOL: u16 = 4;
+pub const PROTOCOL: u16 = 5;
 
 /// Keys and peers of the encryption server.
 ///
@@ -36,6 +36,9 @@ pub struct Settings {
     /// The address from which to contact the peers, or `None` to let the kernel select it.
     #[n(4)]
     pub source: Option<IpAddr>,
+    /// This node's encoded withdrawal report ([`mesh_abi::probe::WithdrawalReport`]), which its probes and replies carry.
+    #[n(5)]
+    pub withdrawals: Option<Vec<u8>>,
 }
 
 /// Settings for one peer node.
@@ -56,7 +59,7 @@ pub struct PeerSettings {
 pub type Status = BTreeMap<Ipv4Addr, PeerStatus>;
 
 /// The state of the tunnel to one peer. The measurements are `None` unless the tunnel is up.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PeerStatus {
     #[n(0)]
     pub liveness: Liveness,
@@ -67,6 +70,9 @@ pub struct PeerStatus {
     /// The size of the largest outer IP packet that has recently arrived, in bytes.
     #[n(3)]
     pub mtu: Option<u16>,
+    /// The encoded withdrawal report in the peer's latest probe or reply.
+    #[n(4)]
+    pub withdrawals: Option<Vec<u8>>,
 }
 
 impl PeerStatus {

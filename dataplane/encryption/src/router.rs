@@ -100,40 +100,68 @@ impl Router {
         let local = |private: &PrivateKey| {
             let public = private.public();
             let limiter = RateLimiter::new(&public.0.into(), HANDSHAKE_RATE_LIMIT);
-            LocalKey { private: private.clone(), public, limiter }
+            LocalKey {
+                private: private.clone(),
+                public,
+                limiter,
+            }
         };
         (self.settings, self.keys) = (settings.clone(), settings.keys.iter().map(local).collect());
         self.handshakes.clear();
         self.peers.retain(|number, _| settings.peers.contains_key(number));
         for (number, wanted) in &settings.peers {
-            let peer = self.peers.entry(*number).or_insert_with(|| Peer::new(self.random.into()));
+            let peer = self
+                .peers
+                .entry(*number)
+                .or_insert_with(|| Peer::new(self.random.into()));
             let mut before = std::mem::take(&mut peer.pairs);
-            for (own, theirs) in
-                self.keys.iter().flat_map(|own| wanted.keys.iter().map(move |key| (own, *key)))
+            for (own, theirs) in self
+                .keys
+                .iter()
+                .flat_map(|own| wanted.keys.iter().map(move |key| (own, *key)))
             {
-                let known = before.extract_if(.., |pair| pair.keys == (own.public, theirs)).next();
+                let known = before
+                    .extract_if(.., |pair| pair.keys == (own.public, theirs))
+                    .next();
                 peer.pairs.extend(known.or_else(|| {
                     let index = |step| (self.random & TAG_MASK) >> 8 | ((self.last_pair + step) % MAX_PAIRS);
-                    self.last_pair = (1..=MAX_PAIRS).map(index).find(|it| !self.owners.contains_key(it))?;
+                    self.last_pair = (1..=MAX_PAIRS)
+                        .map(index)
+                        .find(|it| !self.owners.contains_key(it))?;
                     self.owners.insert(self.last_pair, *number);
                     Some(Pair::new(&own.private, (own.public, theirs), self.last_pair))
                 }));
             }
-            let direct =
-                |ip: &IpAddr| Hop::Direct { remote: (*ip, ENCRYPTION_PORT).into(), local: settings.source };
+            let direct = |ip: &IpAddr| Hop::Direct {
+                remote: (*ip, ENCRYPTION_PORT).into(),
+                local: settings.source,
+            };
             let relays = settings.relays.iter().filter(|relay| *relay != number);
             let relayed = relays.map(|&relay| Hop::Relayed { relay, peer: *number });
-            peer.path.configure(&wanted.candidates.iter().map(direct).chain(relayed).collect::<Vec<_>>());
+            peer.path.configure(
+                &wanted
+                    .candidates
+                    .iter()
+                    .map(direct)
+                    .chain(relayed)
+                    .collect::<Vec<_>>(),
+            );
             peer.path.limit = wanted.mtu;
+            peer.own_withdrawals = settings.withdrawals.clone().unwrap_or_default();
             peer.run_timers(&mut self.outbox, now);
         }
         self.owners.retain(|index, number| {
-            self.peers.get(number).is_some_and(|peer| peer.pairs.iter().any(|pair| pair.index == *index))
+            self.peers
+                .get(number)
+                .is_some_and(|peer| peer.pairs.iter().any(|pair| pair.index == *index))
         });
     }
 
     pub fn status(&self) -> Status {
-        self.peers.iter().map(|(number, peer)| (*number, peer.path.status())).collect()
+        self.peers
+            .iter()
+            .map(|(number, peer)| (*number, peer.path.status()))
+            .collect()
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the time in a probe wraps around")]
@@ -153,7 +181,11 @@ impl Router {
         }
         for relay in &self.settings.relays {
             for node in &sought {
-                send_directly(self.peers.get_mut(relay), &Control::Locate(*node), &mut self.outbox);
+                send_directly(
+                    self.peers.get_mut(relay),
+                    &Control::Locate(*node),
+                    &mut self.outbox,
+                );
             }
         }
     }
@@ -187,23 +219,37 @@ impl Router {
         deliver: &mut impl FnMut(&[u8]),
     ) -> Option<()> {
         let (index, clock) = (self.identify(hop, datagram)?, self.clock(now));
-        let (from, (buffer, spare)) =
-            (*self.owners.get(&index)?, buffer.split_at_mut_checked(datagram.len())?);
+        let (from, (buffer, spare)) = (
+            *self.owners.get(&index)?,
+            buffer.split_at_mut_checked(datagram.len())?,
+        );
         if matches!(hop, Hop::Relayed { peer, .. } if peer != from) {
             return None;
         }
         self.activate(from);
         let peer = self.peers.get_mut(&from)?;
         let message = peer.receive((index, hop), datagram, buffer, &mut self.outbox, clock)?;
-        match peer.decoder.add(message, |frame| attribute(from, frame, deliver))? {
-            Control::Probe(probe) => {
+        match peer
+            .decoder
+            .add(message, |frame| attribute(from, frame, deliver))?
+        {
+            Control::Probe(probe, report) => {
                 peer.path.probed(probe);
-                peer.send_control(&Control::Reply(probe), hop, &mut self.outbox);
+                peer.path.reported(report);
+                let own = self.settings.withdrawals.as_deref().unwrap_or_default();
+                peer.send_control(&Control::Reply(probe, own), hop, &mut self.outbox);
             }
-            Control::Reply(probe) => peer.path.replied(probe, clock),
+            Control::Reply(probe, report) => {
+                peer.path.replied(probe, clock);
+                peer.path.reported(report);
+            }
             _ if matches!(hop.route(), Route::Relayed(_)) => return None,
             Control::Forward(to, inner) if self.settings.is_relay => {
-                send_directly(self.peers.get_mut(&to), &Control::Forwarded(from, inner), &mut self.outbox);
+                send_directly(
+                    self.peers.get_mut(&to),
+                    &Control::Forwarded(from, inner),
+                    &mut self.outbox,
+                );
             }
             Control::Locate(node) if self.settings.is_relay => {
                 for route in self.peers.get(&node)?.path.working_routes().collect::<Vec<_>>() {
@@ -233,7 +279,10 @@ impl Router {
             Packet::HandshakeResponse(packet) => {
                 let index = packet.receiver_idx >> 8;
                 return self
-                    .charge(Account::Responder(*self.owners.get(&index)?), HANDSHAKES_PER_ROUND.0)
+                    .charge(
+                        Account::Responder(*self.owners.get(&index)?),
+                        HANDSHAKES_PER_ROUND.0,
+                    )
                     .map(|()| index);
             }
             Packet::PacketCookieReply(packet) => return Some(packet.receiver_idx >> 8),
@@ -257,7 +306,11 @@ impl Router {
         let own = &self.keys[own];
         let sender = parse_handshake_anon(&own.private.secret(), &own.public.0.into(), &initiation).ok()?;
         let keys = (own.public, PublicKey(sender.peer_static_public));
-        self.peers.values().flat_map(|peer| &peer.pairs).find(|pair| pair.keys == keys).map(|pair| pair.index)
+        self.peers
+            .values()
+            .flat_map(|peer| &peer.pairs)
+            .find(|pair| pair.keys == keys)
+            .map(|pair| pair.index)
     }
 
     /// Counts a handshake message. Returns `None` if `account` has reached `limit`.
@@ -269,7 +322,9 @@ impl Router {
     /// Releases the small frames and the TCP segments that have been collected. Call this before waiting for input.
     pub fn end_turn(&mut self, deliver: &mut impl FnMut(&[u8])) {
         for number in self.active.drain(..) {
-            let Some(peer) = self.peers.get_mut(&number) else { continue };
+            let Some(peer) = self.peers.get_mut(&number) else {
+                continue;
+            };
             peer.send_packed(&mut self.outbox);
             peer.decoder.flush(|frame| attribute(number, frame, deliver));
         }

@@ -27,7 +27,10 @@ pub fn main(
     let failed = || Error::io(format!("listen on port {ENCRYPTION_PORT}/udp"));
     let listen = |location: &Location| {
         let wire = Wire::bind(location.listen.ip()).map_err(failed())?;
-        Ok([open_device().map_err(Error::io("open the TAP device"))?.into(), wire.0.into()])
+        Ok([
+            open_device().map_err(Error::io("open the TAP device"))?.into(),
+            wire.0.into(),
+        ])
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
         Wire::bind_second(location.listen.ip()).map_err(failed())

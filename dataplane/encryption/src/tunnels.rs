@@ -5,13 +5,13 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mesh_abi::encryption::ENCRYPTED_MARK;
 use mesh_helper::server::Progress;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::framing::FRAME_MAX;
 use crate::path::ROUND;
@@ -87,18 +87,33 @@ impl Tunnels {
         // The kernel rejects malformed frames, and such frames should be dropped.
         let mut deliver = |frame: &[u8]| drop((&self.device).write(frame));
         loop {
-            let mut sources = [self.device.as_fd(), self.wires[0].0.as_fd(), self.wires[1].0.as_fd()]
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            let wait =
-                if deferred.is_empty() { ROUND.saturating_sub(ticked.elapsed()) } else { Duration::ZERO };
-            match poll(&mut sources, u16::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u16::MAX)) {
+            let mut sources = [
+                self.device.as_fd(),
+                self.wires[0].0.as_fd(),
+                self.wires[1].0.as_fd(),
+            ]
+            .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let wait = if deferred.is_empty() {
+                ROUND.saturating_sub(ticked.elapsed())
+            } else {
+                Duration::ZERO
+            };
+            match poll(
+                &mut sources,
+                u16::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u16::MAX),
+            ) {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }
             let [has_frames, has_datagrams @ ..] = sources.map(|source| source.any() != Some(false));
             self.progress.step(|| {
                 let (router, now) = (&mut *self.router(), Instant::now());
-                for (wire, _) in self.wires.iter().zip(has_datagrams).filter(|(_, is_ready)| *is_ready) {
+                for (wire, _) in self
+                    .wires
+                    .iter()
+                    .zip(has_datagrams)
+                    .filter(|(_, is_ready)| *is_ready)
+                {
                     let mut received = 0;
                     while received < DATAGRAMS_PER_TURN
                         && let Some((hop, datagrams)) = wire.receive(&mut input)
@@ -144,8 +159,11 @@ impl Tunnels {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 length => input.get(..length?).unwrap_or_default(),
             };
-            let count =
-                if frame.get(MARK) == Some(&ENCRYPTED_MARK) { &mut between_tasks } else { &mut published };
+            let count = if frame.get(MARK) == Some(&ENCRYPTED_MARK) {
+                &mut between_tasks
+            } else {
+                &mut published
+            };
             *count += 1;
             if *count <= TURN {
                 send(frame);
@@ -162,6 +180,6 @@ impl Tunnels {
 
     fn router(&self) -> MutexGuard<'_, Router> {
         let _next = self.turnstile.lock();
-        self.router.lock().unwrap_or_else(PoisonError::into_inner)
+        self.router.lock()
     }
 }

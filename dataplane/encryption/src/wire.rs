@@ -32,7 +32,10 @@ pub const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// Close the sockets once an encryption server runs, because they would receive that server's datagrams.
 pub fn hold_port() -> Vec<UdpSocket> {
     // A dual-stack socket would join the server's sockets and change their order.
-    [ANY, Ipv4Addr::UNSPECIFIED.into()].into_iter().flat_map(|address| bind(address, true)).collect()
+    [ANY, Ipv4Addr::UNSPECIFIED.into()]
+        .into_iter()
+        .flat_map(|address| bind(address, true))
+        .collect()
 }
 
 fn bind(address: IpAddr, only_v6: bool) -> io::Result<UdpSocket> {
@@ -99,7 +102,14 @@ impl Wire {
         ]
         .map(|(code, jt, jf, k)| sock_filter { code, jt, jf, k });
         let len = program.len().try_into().map_err(io::Error::other)?;
-        setsockopt(&wire.0, sockopt::AttachReusePortCbpf, &sock_fprog { len, filter: program.as_mut_ptr() })?;
+        setsockopt(
+            &wire.0,
+            sockopt::AttachReusePortCbpf,
+            &sock_fprog {
+                len,
+                filter: program.as_mut_ptr(),
+            },
+        )?;
         Ok((wire, random))
     }
 
@@ -108,18 +118,31 @@ impl Wire {
         let (segment, v4, v6) = (u16::try_from(size).unwrap_or(u16::MAX), &mut None, &mut None);
         let from = source.map(|source| match source {
             IpAddr::V4(source) => {
-                let address = in_addr { s_addr: source.to_bits().to_be() };
-                let info = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+                let address = in_addr {
+                    s_addr: source.to_bits().to_be(),
+                };
+                let info = in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: address,
+                    ipi_addr: address,
+                };
                 ControlMessage::Ipv4PacketInfo(v4.insert(info))
             }
             IpAddr::V6(source) => {
-                let info = in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: in6_addr { s6_addr: source.octets() } };
+                let info = in6_pktinfo {
+                    ipi6_ifindex: 0,
+                    ipi6_addr: in6_addr {
+                        s6_addr: source.octets(),
+                    },
+                };
                 ControlMessage::Ipv6PacketInfo(v6.insert(info))
             }
         });
         let batch = (datagrams.len() > size).then_some(ControlMessage::UdpGsoSegments(&segment));
-        let (control, address) =
-            (from.into_iter().chain(batch).collect::<Vec<_>>(), SockaddrStorage::from(to));
+        let (control, address) = (
+            from.into_iter().chain(batch).collect::<Vec<_>>(),
+            SockaddrStorage::from(to),
+        );
         match sendmsg(
             self.0.as_raw_fd(),
             &[IoSlice::new(datagrams)],
@@ -130,7 +153,9 @@ impl Wire {
             Ok(_) | Err(Errno::EAGAIN) => {}
             // The interface or route may not support `UDP_SEGMENT`.
             Err(_) if batch.is_some() => {
-                datagrams.chunks(size).for_each(|one| self.send(to, source, one, size));
+                datagrams
+                    .chunks(size)
+                    .for_each(|one| self.send(to, source, one, size));
             }
             // The node may have lost the source address.
             Err(_) => drop(self.0.send_to(datagrams, to)),
@@ -165,6 +190,9 @@ impl Wire {
                 _ => {}
             }
         }
-        Some((Hop::Direct { remote, local }, buffer[..length].chunks(size.max(1))))
+        Some((
+            Hop::Direct { remote, local },
+            buffer[..length].chunks(size.max(1)),
+        ))
     }
 }

@@ -41,9 +41,17 @@ impl<H: Helper> Connection<H> {
         let (mut channel, process) = Channel::connect(control).await?;
         let identity = channel.hello().await?;
         if identity.protocol != H::PROTOCOL {
-            return Err(Error::Incompatible { protocol: identity.protocol, expected: H::PROTOCOL });
+            return Err(Error::Incompatible {
+                protocol: identity.protocol,
+                expected: H::PROTOCOL,
+            });
         }
-        Ok(Self { identity, process, channel: Some(channel).into(), published: Mutex::default() })
+        Ok(Self {
+            identity,
+            process,
+            channel: Some(channel).into(),
+            published: Mutex::default(),
+        })
     }
 
     /// Connects to the running process if it matches `helper`. Otherwise starts a process, which replaces the running
@@ -83,7 +91,9 @@ impl<H: Helper> Connection<H> {
         let mut published = self.published.lock().await;
         let request = H::publication(version, &table, published.take().as_deref());
         let reply = H::acknowledgement(self.request(&request).await?);
-        let (_, status) = reply.filter(|(active, _)| *active == version).ok_or(Error::Unexpected)?;
+        let (_, status) = reply
+            .filter(|(active, _)| *active == version)
+            .ok_or(Error::Unexpected)?;
         *published = Some(table);
         Ok(status)
     }
@@ -95,11 +105,18 @@ impl<H: Helper> Connection<H> {
 
     /// Waits for a further reply to a request that started a stream.
     pub async fn next_reply(&mut self) -> Result<H::Reply, Error> {
-        self.channel.get_mut().as_mut().ok_or(Error::Closed)?.receive(H::PROTOCOL).await
+        self.channel
+            .get_mut()
+            .as_mut()
+            .ok_or(Error::Closed)?
+            .receive(H::PROTOCOL)
+            .await
     }
 
     async fn ping(&self) -> Result<(), Error> {
-        self.exchange::<LifecycleReply>(LIFECYCLE, &Lifecycle::Hello).await.map(drop)
+        self.exchange::<LifecycleReply>(LIFECYCLE, &Lifecycle::Hello)
+            .await
+            .map(drop)
     }
 
     async fn exchange<T: Message>(&self, protocol: u16, request: &impl Message) -> Result<T, Error> {
@@ -156,5 +173,7 @@ async fn stop_current(control: &Path) -> Result<(), Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(Error::file("remove", path)),
     };
-    remove(control).and(remove(&lock_file(control))).and(remove(&log_file(control)))
+    remove(control)
+        .and(remove(&lock_file(control)))
+        .and(remove(&log_file(control)))
 }

@@ -37,7 +37,10 @@ pub enum Error {
 impl Error {
     /// Returns a function that wraps the error of `action`, which is a verb phrase.
     pub fn io<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
-        move |error| Self::Io { action: action.into(), error: error.into() }
+        move |error| Self::Io {
+            action: action.into(),
+            error: error.into(),
+        }
     }
 
     /// Returns a function that wraps the error of an operation on the file at `path`.

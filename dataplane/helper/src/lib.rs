@@ -82,7 +82,11 @@ pub trait Helper: Sized + Send + Sync + 'static {
     fn matches(&self, running: &Identity) -> bool {
         let wanted = self.location().identity(Self::PROTOCOL, self.command_line().0);
         wanted.is_ok_and(|wanted| wanted.executable == running.executable && wanted.listens_like(running))
-            && !running.unbound.iter().flatten().any(|socket| self.can_bind(*socket))
+            && !running
+                .unbound
+                .iter()
+                .flatten()
+                .any(|socket| self.can_bind(*socket))
     }
 }
 

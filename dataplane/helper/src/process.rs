@@ -47,7 +47,11 @@ impl Process {
 
     /// Sends `SIGKILL` and waits for the exit. Fails if the process is stuck in the kernel.
     pub async fn kill(&self) -> Result<(), Error> {
-        match self.pidfd.as_ref().map(|pidfd| pidfd_send_signal(pidfd, Signal::KILL)) {
+        match self
+            .pidfd
+            .as_ref()
+            .map(|pidfd| pidfd_send_signal(pidfd, Signal::KILL))
+        {
             None | Some(Ok(()) | Err(Errno::SRCH)) => within(REPLY_TIMEOUT, self.exited()).await,
             Some(Err(error)) => Err(Error::io(format!("kill process {}", self.pid))(error)),
         }
@@ -55,7 +59,11 @@ impl Process {
 
     /// Waits for a draining process to exit, and kills it if it takes too long.
     pub async fn ensure_exit(&self) -> Result<(), Error> {
-        if timeout(EXIT_TIMEOUT, self.exited()).await.is_ok() { Ok(()) } else { self.kill().await }
+        if timeout(EXIT_TIMEOUT, self.exited()).await.is_ok() {
+            Ok(())
+        } else {
+            self.kill().await
+        }
     }
 }
 

@@ -111,16 +111,27 @@ pub struct Channel {
 impl Channel {
     /// Wraps a connection that a helper has accepted.
     pub fn accepted(stream: UnixStream) -> Self {
-        Self { stream, send_max: REPLY_MAX, receive_max: REQUEST_MAX }
+        Self {
+            stream,
+            send_max: REPLY_MAX,
+            receive_max: REQUEST_MAX,
+        }
     }
 
     /// Wraps a connection to a helper.
     pub fn connected(stream: UnixStream) -> Self {
-        Self { stream, send_max: REQUEST_MAX, receive_max: REPLY_MAX }
+        Self {
+            stream,
+            send_max: REQUEST_MAX,
+            receive_max: REPLY_MAX,
+        }
     }
 
     pub(crate) async fn connect(control: &Path) -> Result<(Self, Process), Error> {
-        let failed = |error| Error::Connect { path: control.to_owned(), error };
+        let failed = |error| Error::Connect {
+            path: control.to_owned(),
+            error,
+        };
         let stream = UnixStream::connect(control).await.map_err(failed)?;
         let process = Process::peer_of(&stream).map_err(failed)?;
         Ok((Self::connected(stream), process))
@@ -140,19 +151,30 @@ impl Channel {
     pub(crate) async fn frame(&mut self) -> Result<(u16, Vec<u8>), Error> {
         let length = self.stream.read_u32().await.map_err(|_| Error::Closed)?;
         let protocol = self.stream.read_u16().await.map_err(|_| Error::Closed)?;
-        let limit = if protocol == LIFECYCLE { LIFECYCLE_MAX } else { self.receive_max };
+        let limit = if protocol == LIFECYCLE {
+            LIFECYCLE_MAX
+        } else {
+            self.receive_max
+        };
         if !(2..=limit).contains(&length) {
             return Err(Error::Length { length });
         }
         let mut body = vec![0; length as usize - 2];
-        self.stream.read_exact(&mut body).await.map_err(|_| Error::Closed)?;
+        self.stream
+            .read_exact(&mut body)
+            .await
+            .map_err(|_| Error::Closed)?;
         Ok((protocol, body))
     }
 
     /// Waits for the next message. Fails if it is malformed or has another protocol number.
     pub async fn receive<T: Message>(&mut self, protocol: u16) -> Result<T, Error> {
         let (received, body) = self.frame().await?;
-        if received == protocol { Ok(mesh_encoding::decode(&body)?) } else { Err(Error::Unexpected) }
+        if received == protocol {
+            Ok(mesh_encoding::decode(&body)?)
+        } else {
+            Err(Error::Unexpected)
+        }
     }
 
     /// Waits until the peer closes the connection or sends data, which is discarded.
@@ -222,7 +244,10 @@ mod tests {
     #[tokio::test]
     async fn lifecycle_frames_keep_their_released_encoding() {
         let ((mut helper, daemon), mut bytes) = (UnixStream::pair().unwrap(), Vec::new());
-        Channel::connected(daemon).send(LIFECYCLE, &Lifecycle::HandOver).await.unwrap();
+        Channel::connected(daemon)
+            .send(LIFECYCLE, &Lifecycle::HandOver)
+            .await
+            .unwrap();
         helper.read_to_end(&mut bytes).await.unwrap();
         assert_eq!(bytes, [0, 0, 0, 3, 0, 0, 1]);
         assert_eq!(receive(&bytes).await.unwrap(), Lifecycle::HandOver);
@@ -231,11 +256,28 @@ mod tests {
     #[tokio::test]
     async fn malformed_and_oversized_replies_are_rejected() {
         assert!(matches!(receive(&[0, 0]).await, Err(Error::Closed)));
-        assert!(matches!(receive(&[0, 0, 0, 9, 0, 0, 1]).await, Err(Error::Closed)));
-        assert!(matches!(receive(&[0, 0, 0, 4, 0, 0, 0, 0]).await, Err(Error::Malformed(_))));
-        assert!(matches!(receive(&[0, 0, 0, 3, 0, 1, 0]).await, Err(Error::Unexpected)));
-        for frame in [&[0, 0, 0, 1, 0, 0], &[0, 0, 1, 1, 0, 0], &[0, 0x20, 0, 1, 0, 1], b"{\"addr"] {
-            assert!(matches!(receive(frame).await, Err(Error::Length { .. })), "{frame:?}");
+        assert!(matches!(
+            receive(&[0, 0, 0, 9, 0, 0, 1]).await,
+            Err(Error::Closed)
+        ));
+        assert!(matches!(
+            receive(&[0, 0, 0, 4, 0, 0, 0, 0]).await,
+            Err(Error::Malformed(_))
+        ));
+        assert!(matches!(
+            receive(&[0, 0, 0, 3, 0, 1, 0]).await,
+            Err(Error::Unexpected)
+        ));
+        for frame in [
+            &[0, 0, 0, 1, 0, 0],
+            &[0, 0, 1, 1, 0, 0],
+            &[0, 0x20, 0, 1, 0, 1],
+            b"{\"addr",
+        ] {
+            assert!(
+                matches!(receive(frame).await, Err(Error::Length { .. })),
+                "{frame:?}"
+            );
         }
     }
 }

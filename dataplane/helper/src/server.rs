@@ -95,7 +95,11 @@ pub fn main<S: Service, A: clap::Args>(
     listen: impl FnOnce(&Location) -> Result<Descriptors, Error>,
     open: impl FnOnce(&Location, A) -> Result<S::Resources, Error>,
 ) -> ExitCode {
-    let CommandLine { location, standby, own } = match CommandLine::try_parse_from(arguments) {
+    let CommandLine {
+        location,
+        standby,
+        own,
+    } = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
         Err(error) => {
             drop(error.print());
@@ -107,7 +111,9 @@ pub fn main<S: Service, A: clap::Args>(
     } else {
         run::<S>(&location, listen, || open(&location, own))
     };
-    let Err(error) = ended else { return ExitCode::SUCCESS };
+    let Err(error) = ended else {
+        return ExitCode::SUCCESS;
+    };
     tracing::error!(%error, "cannot start the {}", S::Helper::NAME);
     report(&error.to_string());
     ExitCode::FAILURE
@@ -120,8 +126,12 @@ fn run<S: Service>(
 ) -> Result<(), Error> {
     // This fails only for the leader of a process group, and meshd never starts a helper as one.
     let _ = nix::unistd::setsid();
-    let runtime =
-        |builder: &mut Builder| builder.enable_all().build().map_err(Error::io("start the runtime"));
+    let runtime = |builder: &mut Builder| {
+        builder
+            .enable_all()
+            .build()
+            .map_err(Error::io("start the runtime"))
+    };
     let lock = takeover::lock(&location.control)?;
     // Capabilities belong to a thread, so no second thread may exist until they have been dropped.
     let takeover = Takeover::perform(location, S::Helper::PROTOCOL, listen, open);
@@ -142,7 +152,12 @@ fn run<S: Service>(
 }
 
 async fn serve<S: Service>(takeover: Takeover<S::Resources>) -> io::Result<()> {
-    let Takeover { mut identity, descriptors, resources, listener } = takeover;
+    let Takeover {
+        mut identity,
+        descriptors,
+        resources,
+        listener,
+    } = takeover;
     // The default action of these signals would end the process.
     let _ignored = [signal(SignalKind::hangup())?, signal(nix::libc::SIGXFSZ.into())?];
     let mut terminate = signal(SignalKind::terminate())?;
@@ -154,8 +169,12 @@ async fn serve<S: Service>(takeover: Takeover<S::Resources>) -> io::Result<()> {
     let drain = Drain::default();
     let service = S::start(copies, resources, &drain)?;
     tracing::info!(listen = %identity.listen, "{} is listening", S::Helper::NAME);
-    let control =
-        Arc::new(Control { service, identity, descriptors: Some(descriptors).into(), exit: Notify::new() });
+    let control = Arc::new(Control {
+        service,
+        identity,
+        descriptors: Some(descriptors).into(),
+        exit: Notify::new(),
+    });
     essential::spawn_forever("control socket", Arc::clone(&control).serve(listener));
     report(READY);
 
@@ -165,7 +184,11 @@ async fn serve<S: Service>(takeover: Takeover<S::Resources>) -> io::Result<()> {
     };
     tracing::info!(terminated, "{} is shutting down", S::Helper::NAME);
     // After a signal, no successor serves until this process has exited.
-    let limit = if terminated { DRAIN_TIMEOUT } else { S::Helper::HANDOVER_DRAIN };
+    let limit = if terminated {
+        DRAIN_TIMEOUT
+    } else {
+        S::Helper::HANDOVER_DRAIN
+    };
     if tokio::time::timeout(limit, drain.finish()).await.is_err() {
         tracing::info!("shutdown timeout expired; dropping pending work");
     }

@@ -44,7 +44,6 @@ pub(crate) use self::profile::Profile;
 pub(crate) use self::record::Record;
 pub(crate) use self::upload::{Upload, UploadError};
 pub use self::upstream::{Backend, Canary, Method, Role, Upstream};
-use crate::lock;
 
 /// Maximum size of a message's headers, and of each buffer of a connection or stream, in bytes.
 pub(crate) const BUFFER_MAX: u32 = 64 << 10;
@@ -91,7 +90,11 @@ impl Error {
     fn refusal(&self) -> Option<&h2::Error> {
         let Self::Exchange(error) = self else { return None };
         let error: &h2::Error = error.source()?.downcast_ref()?;
-        let reason = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+        let reason = if error.is_go_away() {
+            h2::Reason::NO_ERROR
+        } else {
+            h2::Reason::REFUSED_STREAM
+        };
         (error.is_remote() && error.reason() == Some(reason)).then_some(error)
     }
 
@@ -191,7 +194,10 @@ fn is_listed(prefixes: &[Prefix], path: &str) -> bool {
     prefixes
         .iter()
         .filter(|prefix| prefix.strip(path).is_some())
-        .any(|prefix| path.parse::<RequestPath>().is_ok_and(|path| prefix.strip(path.as_str()).is_some()))
+        .any(|prefix| {
+            path.parse::<RequestPath>()
+                .is_ok_and(|path| prefix.strip(path.as_str()).is_some())
+        })
 }
 
 /// Completes once the client has been waiting for the task for `limit`.
@@ -227,7 +233,7 @@ async fn try_tasks(
             None => balancer.attempt_after_wait(target, &mut waiter, record).await?,
         };
         target.check_access(record)?;
-        if let Some(deadline) = record.deadline.filter(|_| is_late) {
+        if is_late && let Some(deadline) = record.deadline {
             grpc::set_timeout(&mut head.headers, deadline - Instant::now());
         }
         let was_held = waiter.is_held();
@@ -240,7 +246,7 @@ async fn try_tasks(
             Ok((response, lease)) => {
                 waiter.release_others();
                 if is_other_version {
-                    lock(&balancer.dual_ports).insert(target.port);
+                    balancer.dual_ports.lock().insert(target.port);
                 }
                 if lease.is_fresh && tried.is_empty() {
                     record.count(|counts| counts.opened += 1);
@@ -255,7 +261,7 @@ async fn try_tasks(
             }
             Err(error) => {
                 if matches!(error, Error::Upload(_))
-                    || (is_other_version && !lock(&balancer.dual_ports).contains(&target.port))
+                    || (is_other_version && !balancer.dual_ports.lock().contains(&target.port))
                 {
                     record.blame_client();
                 } else {
@@ -316,8 +322,8 @@ pub(crate) async fn connect(
 pub(crate) fn fold(address: IpAddr) -> u32 {
     match address {
         IpAddr::V4(address) => address.into(),
-        IpAddr::V6(address) => {
-            address.segments()[..4].iter().fold(0, |hash, it| mesh_abi::balancing::mix(hash ^ u32::from(*it)))
-        }
+        IpAddr::V6(address) => address.segments()[..4]
+            .iter()
+            .fold(0, |hash, it| mesh_abi::balancing::mix(hash ^ u32::from(*it))),
     }
 }

@@ -21,19 +21,19 @@ mod tls;
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use mesh_abi::addressing::TASK_CLIENT;
 use mesh_helper::server::Drain;
 use mesh_policy::PolicyCount;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use self::availability::Availability;
 use self::protocol::{Status, Update};
 use self::routes::Routes;
 use crate::forward::{Profile, Subscription};
-use crate::lock;
 use crate::report::{Measurements, Query};
 use crate::serve::Shared;
 
@@ -61,11 +61,14 @@ impl Gateway {
 
     /// Applies `update` to all further requests, including those on open connections.
     pub fn configure(&self, update: Update) -> Status {
-        let _ordered = lock(&self.configuring);
+        let _ordered = self.configuring.lock();
         let routes = Arc::new(self.routes.load().updated(update));
         self.routes.store(Arc::clone(&routes));
         self.availability.configure(&routes);
-        Status { notice: self.checks.notice(), ..routes.status() }
+        Status {
+            notice: self.checks.notice(),
+            ..routes.status()
+        }
     }
 
     /// Records that the table is current. The gateway is stale if meshd stops calling this.
@@ -80,11 +83,17 @@ impl Gateway {
 
     /// Returns the verdicts of `mesh.clients` for all services.
     pub fn policy_counts(&self) -> Vec<PolicyCount> {
-        self.routes.load().services.values().flat_map(|service| service.policy_counts()).collect()
+        self.routes
+            .load()
+            .services
+            .values()
+            .flat_map(|service| service.policy_counts())
+            .collect()
     }
 
     pub fn measure(&self, query: Query, subscription: &mut Subscription) -> Measurements {
-        self.shared.measure(query, subscription, |client| Some(client.to_string()))
+        self.shared
+            .measure(query, subscription, |client| Some(client.to_string()))
     }
 
     /// Accepts connections until `drain` starts. Each connection holds a clone of `drain` until it has closed.
@@ -98,7 +107,11 @@ impl Gateway {
             async { tokio::try_join!(self.listen(http, None, &drain), self.listen(https, tls, &drain)) };
         let routes = Arc::clone(&self.routes);
         self.shared.maintain(move || {
-            routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());
+            routes
+                .load()
+                .services
+                .values()
+                .for_each(|it| it.balancer.close_idle_connections());
         });
         if let Some(Err(error)) = drain.until_stopped(work).await {
             tracing::error!(%error, "cannot open or close a port of the gateway");
@@ -118,7 +131,10 @@ impl Gateway {
             let socket = listener.into_std()?;
             if self.availability.refuses(is_tls) {
                 sockets::refuse(&socket)?;
-                tracing::warn!(port, "refusing connections, because the gateway lacks keys or working tasks");
+                tracing::warn!(
+                    port,
+                    "refusing connections, because the gateway lacks keys or working tasks"
+                );
                 self.availability.wait_for(is_tls, false).await;
                 tracing::info!(port, "accepting connections again");
             }
@@ -142,7 +158,11 @@ impl Gateway {
             // A task that calls its own node counts as that node, as it does on all other nodes.
             let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get())
                 || Some(peer.ip()) == self.routes.load().settings.task_client;
-            let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
+            let peer = if is_task {
+                stream.local_addr().unwrap_or(peer)
+            } else {
+                peer
+            };
             let permit = self.shared.clients.admit(peer.ip().to_canonical(), drain.clone());
             tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.cloned()));
         }

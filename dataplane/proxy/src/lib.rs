@@ -11,10 +11,3 @@ pub mod report;
 pub mod request_proxy;
 mod serve;
 mod table;
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks `mutex` even if it is poisoned, so that a panic in one request does not fail the others.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -142,12 +142,20 @@ impl<H: Metered> Reader<H> {
     /// Returns the activity since any reader's previous report.
     pub async fn report(&self) -> Result<Report, Error> {
         let reply = H::measurements(self.0.request(&H::query(Query::Report)).await?);
-        if let Some(Measurements::Report(report)) = reply { Ok(report) } else { Err(Error::Unexpected) }
+        if let Some(Measurements::Report(report)) = reply {
+            Ok(report)
+        } else {
+            Err(Error::Unexpected)
+        }
     }
 
     /// Returns the requests that have ended since this reader's previous call, without waiting. The first call subscribes.
     pub async fn events(&self) -> Result<Events, Error> {
         let reply = H::measurements(self.0.request(&H::query(Query::Events)).await?);
-        if let Some(Measurements::Events(events)) = reply { Ok(events) } else { Err(Error::Unexpected) }
+        if let Some(Measurements::Events(events)) = reply {
+            Ok(events)
+        } else {
+            Err(Error::Unexpected)
+        }
     }
 }

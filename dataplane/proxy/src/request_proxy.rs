@@ -31,7 +31,6 @@ use self::aliases::{Aliases, Link};
 use self::half_close::HalfClosable;
 use self::protocol::Update;
 use crate::forward::{Profile, Record, Subscription, Target, headers};
-use crate::lock;
 use crate::report::{Edge, Measurements, Query, Source};
 use crate::serve::clients::ConnectionPermit;
 use crate::serve::exchange::{Download, Exchange};
@@ -54,7 +53,10 @@ pub struct RequestProxy {
 impl RequestProxy {
     /// Creates a proxy with an empty table. Call this before confining the process, because it reads the descriptor limit.
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { aliases: watch::Sender::default(), shared: Shared::new(Profile::REQUEST_PROXY) })
+        Arc::new(Self {
+            aliases: watch::Sender::default(),
+            shared: Shared::new(Profile::REQUEST_PROXY),
+        })
     }
 
     /// Applies `update` to all further requests, including those on open connections.
@@ -63,7 +65,8 @@ impl RequestProxy {
     }
 
     pub fn measure(&self, query: Query, subscription: &mut Subscription) -> Measurements {
-        self.shared.measure(query, subscription, |alias| self.aliases.borrow().task(alias))
+        self.shared
+            .measure(query, subscription, |alias| self.aliases.borrow().task(alias))
     }
 
     /// Returns the number of open connections from callers.
@@ -74,10 +77,18 @@ impl RequestProxy {
     /// Accepts connections until `drain` starts. Each connection holds a clone of `drain` until it has closed.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, drain: Drain) {
         let aliases = self.aliases.clone();
-        self.shared.maintain(move || aliases.send_modify(Aliases::maintain));
+        self.shared
+            .maintain(move || aliases.send_modify(Aliases::maintain));
         while let Some((stream, peer)) = drain.until_stopped(self.shared.accept(&listener)).await {
-            let (proxy, permit) = (Arc::clone(&self), self.shared.clients.admit(peer.ip(), drain.clone()));
-            tokio::spawn(async move { permit.until_shed(Box::pin(proxy.connection(stream, &permit))).await });
+            let (proxy, permit) = (
+                Arc::clone(&self),
+                self.shared.clients.admit(peer.ip(), drain.clone()),
+            );
+            tokio::spawn(async move {
+                permit
+                    .until_shed(Box::pin(proxy.connection(stream, &permit)))
+                    .await;
+            });
         }
     }
 
@@ -92,9 +103,17 @@ impl RequestProxy {
             link.is_some()
         });
         drop(timeout(TABLE_TIMEOUT, resolved).await);
-        let connection = Arc::new(Connection { proxy: self, permit: Arc::clone(permit), link: link? });
+        let connection = Arc::new(Connection {
+            proxy: self,
+            permit: Arc::clone(permit),
+            link: link?,
+        });
         permit.set_peer(connection.link.owner.into());
-        connection.link.caller_removed.run_until_cancelled(connection.serve(stream)).await
+        connection
+            .link
+            .caller_removed
+            .run_until_cancelled(connection.serve(stream))
+            .await
     }
 }
 
@@ -107,7 +126,13 @@ struct Connection {
 
 impl Connection {
     async fn serve(self: &Arc<Self>, stream: TcpStream) {
-        let Link { edge, client, has_input, retired, .. } = &self.link;
+        let Link {
+            edge,
+            client,
+            has_input,
+            retired,
+            ..
+        } = &self.link;
         if !has_input.load(Relaxed) {
             match timeout(GREETING_TIMEOUT, stream.peek(&mut [0])).await {
                 Ok(Ok(1..)) => has_input.store(true, Relaxed),
@@ -116,35 +141,57 @@ impl Connection {
             }
         }
         let stream = HalfClosable::new(stream, Arc::clone(&self.permit));
-        if serve::http(stream, &self.permit, retired.cancelled(), |request| Arc::clone(self).respond(request))
-            .await
+        if serve::http(stream, &self.permit, retired.cancelled(), |request| {
+            Arc::clone(self).respond(request)
+        })
+        .await
         {
-            let mut record =
-                Record::new(Some(&self.proxy.shared.meter), Arc::clone(edge), client.clone(), None);
+            let mut record = Record::new(
+                Some(&self.proxy.shared.meter),
+                Arc::clone(edge),
+                client.clone(),
+                None,
+            );
             record.conclude(|counts| counts.refused += 1);
             self.report_not_http();
         }
     }
 
     fn report_not_http(&self) {
-        let mut edges = lock(&self.proxy.shared.not_http);
+        let mut edges = self.proxy.shared.not_http.lock();
         if edges.len() < NOT_HTTP_MAX {
             edges.insert(Edge::clone(&self.link.edge));
         }
     }
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Download> {
-        let Link { edge, client, address, owner, outbound, balancer, .. } = &self.link;
+        let Link {
+            edge,
+            client,
+            address,
+            owner,
+            outbound,
+            balancer,
+            ..
+        } = &self.link;
         let mut exchange = match Exchange::new(request, &self.permit, (*owner).into()) {
             Ok(exchange) => exchange,
             Err(refusal) => return Response::from(refusal).map(Download::new),
         };
         let request = Some((&exchange.head, &exchange.upload));
-        exchange.record =
-            Some(Record::new(Some(&self.proxy.shared.meter), Arc::clone(edge), client.clone(), request));
+        exchange.record = Some(Record::new(
+            Some(&self.proxy.shared.meter),
+            Arc::clone(edge),
+            client.clone(),
+            request,
+        ));
         let is_grpc = balancer.options.load().ports.get(&edge.port) == Some(&AppProtocol::Grpc);
         let target = Target {
-            protocol: if is_grpc { BackendProtocol::H2c } else { BackendProtocol::Http },
+            protocol: if is_grpc {
+                BackendProtocol::H2c
+            } else {
+                BackendProtocol::Http
+            },
             alias: Some(outbound),
             // A starting task that calls its own service would wait for itself.
             may_wait: !matches!(&edge.source, Source::Service(caller) if *caller == edge.service),

@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -19,6 +19,7 @@ use hyper::{Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 pub use mesh_route::DRAIN_LIMIT;
+use parking_lot::Mutex;
 use socket2::{Socket, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,7 +30,6 @@ use self::clients::{Clients, ConnectionPermit};
 use self::exchange::Download;
 use self::response::Response;
 use crate::forward::{BUFFER_MAX, HEADERS_MAX, Meter, Profile, Subscription, UNSENT_MAX};
-use crate::lock;
 use crate::report::{Edge, Measurements, Query, Report};
 
 /// Time for which an idle HTTP/1 connection stays open once it has to end. Closing it could cross a request, so an active
@@ -66,7 +66,11 @@ pub struct Shared {
 impl Shared {
     /// Creates the state. Call this before confining the process, because it reads the descriptor limit.
     pub fn new(profile: &'static Profile) -> Self {
-        Self { clients: Clients::new(profile).into(), meter: Meter::new(), not_http: Mutex::default() }
+        Self {
+            clients: Clients::new(profile).into(),
+            meter: Meter::new(),
+            not_http: Mutex::default(),
+        }
     }
 
     /// Replies to `query`. `name` describes the client with a given address.
@@ -82,7 +86,7 @@ impl Shared {
                 Measurements::Report(Report {
                     traffic: self.meter.take(),
                     limited,
-                    not_http: std::mem::take(&mut *lock(&self.not_http)).into_iter().collect(),
+                    not_http: std::mem::take(&mut *self.not_http.lock()).into_iter().collect(),
                 })
             }
             Query::Events => Measurements::Events(self.meter.events(subscription)),
@@ -167,7 +171,10 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
         async move {
             let mut response = response.await;
             if is_http1 && is_ending.load(Relaxed) {
-                response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+                response
+                    .headers_mut()
+                    .entry(CONNECTION)
+                    .or_insert(HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response)
         }

@@ -11,9 +11,10 @@ pub fn changes<K: Ord + Clone, V: PartialEq + Clone>(
     new: &OrdMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
     let change = |item: DiffItem<'_, '_, K, V>| match item {
-        DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
-            (key.clone(), Some(value.clone()))
-        }
+        DiffItem::Add(key, value)
+        | DiffItem::Update {
+            new: (key, value), ..
+        } => (key.clone(), Some(value.clone())),
         DiffItem::Remove(key, _) => (key.clone(), None),
     };
     old.unwrap_or(&OrdMap::new()).diff(new).map(change).collect()
@@ -22,7 +23,11 @@ pub fn changes<K: Ord + Clone, V: PartialEq + Clone>(
 /// Applies `changes` to the `entries` of a complete update.
 pub fn apply<K: Ord, V>(entries: &mut BTreeMap<K, Option<V>>, changes: BTreeMap<K, Option<V>>) {
     for (key, value) in changes {
-        drop(if value.is_some() { entries.insert(key, value) } else { entries.remove(&key) });
+        drop(if value.is_some() {
+            entries.insert(key, value)
+        } else {
+            entries.remove(&key)
+        });
     }
 }
 

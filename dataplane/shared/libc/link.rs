@@ -32,7 +32,11 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     // `src/glibc.rs` defines the wrapper, and the tests of the other packages do not link that file.
-    let targets = if variable("CARGO_PKG_NAME") == "mesh-libc" { "" } else { "-bins" };
+    let targets = if variable("CARGO_PKG_NAME") == "mesh-libc" {
+        ""
+    } else {
+        "-bins"
+    };
     println!("cargo::rustc-link-arg{targets}=-Wl,--wrap=getaddrinfo");
     ExitCode::SUCCESS
 }
@@ -53,7 +57,9 @@ fn compiler(arguments: &[&str]) -> Result<String, String> {
 fn check_glibc() -> Result<(), String> {
     if !Path::new(compiler(&["-print-file-name=libc.a"])?.trim()).is_absolute() {
         let remedy = "install libc6-dev (Debian, Ubuntu) or glibc-static (Fedora, RHEL)";
-        return Err(format!("mesh is linked statically, but libc.a is missing; {remedy}"));
+        return Err(format!(
+            "mesh is linked statically, but libc.a is missing; {remedy}"
+        ));
     }
     let macros = compiler(&["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"])?;
     let major = macro_value(&macros, "__GLIBC__")?;
@@ -70,7 +76,9 @@ fn check_glibc() -> Result<(), String> {
 
 fn macro_value(macros: &str, name: &str) -> Result<u32, String> {
     let prefix = format!("#define {name} ");
-    let value = macros.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+    let value = macros
+        .lines()
+        .find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
     value.ok_or_else(|| format!("features.h does not define {name}; install the headers of glibc"))
 }
 
@@ -79,7 +87,10 @@ fn macro_value(macros: &str, name: &str) -> Result<u32, String> {
 /// A build script cannot enable `crt-static`, so rustc still requests shared libraries. The linker finds scripts with
 /// their names first, and those scripts name the static archives.
 fn link_statically() -> Result<(), String> {
-    if variable("CARGO_CFG_TARGET_FEATURE").split(',').any(|feature| feature == "crt-static") {
+    if variable("CARGO_CFG_TARGET_FEATURE")
+        .split(',')
+        .any(|feature| feature == "crt-static")
+    {
         return Ok(());
     }
     let out = variable("OUT_DIR");

@@ -29,7 +29,11 @@ pub(crate) struct Hash<K, V> {
 
 impl<K: Pod, V: Pod> Hash<K, V> {
     pub fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
-        Ok(Self { name, map: pins.open(name)?, read_sections: pins.open(map::READ_SECTIONS)? })
+        Ok(Self {
+            name,
+            map: pins.open(name)?,
+            read_sections: pins.open(map::READ_SECTIONS)?,
+        })
     }
 
     /// Calls `visit` for each entry. Stops early if `visit` returns `false`.
@@ -50,7 +54,11 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     /// Returns all entries of the map. Converts each key with the function `key`, and each value with the function
     /// `value`.
     fn read_as<A, B>(&self, key: fn(K) -> A, value: fn(V) -> B) -> Result<Vec<(A, B)>, BpfMapError> {
-        Ok(self.read_all::<Vec<_>>()?.into_iter().map(|entry| (key(entry.0), value(entry.1))).collect())
+        Ok(self
+            .read_all::<Vec<_>>()?
+            .into_iter()
+            .map(|entry| (key(entry.0), value(entry.1)))
+            .collect())
     }
 
     /// Returns the value for `key`, or `None` if it is missing or cannot be read.
@@ -60,7 +68,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 
     pub fn insert(&mut self, key: K, value: V) -> Result<(), BpfMapError> {
         self.wait_for_readers()?;
-        self.map.insert(key, value, 0).map_err(BpfMapError::new("write", self.name))
+        self.map
+            .insert(key, value, 0)
+            .map_err(BpfMapError::new("write", self.name))
     }
 
     /// Inserts `entries` with one system call. Their keys must be new, because the call cannot wait for the readers of
@@ -140,43 +150,76 @@ impl Maps {
     /// port.
     pub fn read(&self) -> Result<MapState, BpfMapError> {
         let mut state = MapState::default();
-        let config = self.config.get(&0, 0).map_err(BpfMapError::new("read", map::CONFIG))?;
+        let config = self
+            .config
+            .get(&0, 0)
+            .map_err(BpfMapError::new("read", map::CONFIG))?;
         if config != NodeConfig::default() {
             state.entries.insert(MapKey::Config, MapValue::Config(config));
         }
-        let device =
-            self.encryption_device.get(&0, 0).map_err(BpfMapError::new("read", map::ENCRYPTION_DEVICE))?;
+        let device = self
+            .encryption_device
+            .get(&0, 0)
+            .map_err(BpfMapError::new("read", map::ENCRYPTION_DEVICE))?;
         state
             .entries
             .extend((device != 0).then_some((MapKey::EncryptionDevice, MapValue::EncryptionDevice(device))));
-        let host = self.host_device.get(&0, 0).map_err(BpfMapError::new("read", map::HOST_DEVICE))?;
-        state.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
+        let host = self
+            .host_device
+            .get(&0, 0)
+            .map_err(BpfMapError::new("read", map::HOST_DEVICE))?;
+        state
+            .entries
+            .extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
         let entries = [
-            self.peers.read_as(|key| MapKey::Peer(key.into()), MapValue::Peer)?,
-            self.task_interfaces.read_as(MapKey::TaskInterface, MapValue::TaskInterface)?,
-            self.kept_addresses
-                .read_as(|key| MapKey::KeptAddress(key.vni, key.address.into()), MapValue::KeptAddress)?,
-            self.endpoints
-                .read_as(|key| MapKey::Endpoint(key.vni, key.address.into()), MapValue::Endpoint)?,
-            self.endpoints_by_id.read_as(MapKey::EndpointById, MapValue::Endpoint)?,
-            self.peer_addresses.read_as(|key| MapKey::PeerAddress(key.into()), |_| MapValue::Present)?,
+            self.peers
+                .read_as(|key| MapKey::Peer(key.into()), MapValue::Peer)?,
+            self.task_interfaces
+                .read_as(MapKey::TaskInterface, MapValue::TaskInterface)?,
+            self.kept_addresses.read_as(
+                |key| MapKey::KeptAddress(key.vni, key.address.into()),
+                MapValue::KeptAddress,
+            )?,
+            self.endpoints.read_as(
+                |key| MapKey::Endpoint(key.vni, key.address.into()),
+                MapValue::Endpoint,
+            )?,
+            self.endpoints_by_id
+                .read_as(MapKey::EndpointById, MapValue::Endpoint)?,
+            self.peer_addresses
+                .read_as(|key| MapKey::PeerAddress(key.into()), |_| MapValue::Present)?,
             self.guarded_ports.read_as(
                 |key| MapKey::GuardedPort(key.address.into(), key.port.get(), read_protocol(key)),
                 MapValue::Policy,
             )?,
-            self.node_addresses.read_as(|key| MapKey::NodeAddress(key.into()), MapValue::NodeAddress)?,
+            self.node_addresses
+                .read_as(|key| MapKey::NodeAddress(key.into()), MapValue::NodeAddress)?,
             self.egress_sources
                 .read_as(MapKey::EgressSource, |value| MapValue::EgressSource(value.into()))?,
-            self.egress_sources6
-                .read_as(MapKey::EgressSource6, |value| MapValue::EgressSource6(value.into()))?,
-            self.dns_clients.read_as(|key| MapKey::DnsClient(key.into()), MapValue::DnsClient)?,
+            self.egress_sources6.read_as(MapKey::EgressSource6, |value| {
+                MapValue::EgressSource6(value.into())
+            })?,
+            self.dns_clients
+                .read_as(|key| MapKey::DnsClient(key.into()), MapValue::DnsClient)?,
         ];
         state.entries.extend(entries.into_iter().flatten());
-        let vips = self.vips.read_as(|key| FrontendKey::Vip(key.vni, key.address.into()), identity)?;
-        for (key, entry) in vips.into_iter().chain(self.published.read_as(read_published, identity)?) {
+        let vips = self
+            .vips
+            .read_as(|key| FrontendKey::Vip(key.vni, key.address.into()), identity)?;
+        for (key, entry) in vips
+            .into_iter()
+            .chain(self.published.read_as(read_published, identity)?)
+        {
             let backends = self.slice(entry.offset, entry.count);
             let owners = self.slice(entry.offset.saturating_add(entry.count), entry.owners.into());
-            state.frontends.insert(key, InstalledFrontend { entry, backends, owners });
+            state.frontends.insert(
+                key,
+                InstalledFrontend {
+                    entry,
+                    backends,
+                    owners,
+                },
+            );
         }
         Ok(state)
     }
@@ -191,12 +234,11 @@ impl Maps {
             MapOperation::Put(key, MapValue::Endpoint(_)) => !observed.entries.contains_key(key),
             _ => false,
         };
-        let done =
-            operations.chunk_by(|one, next| adds_endpoint(one) && adds_endpoint(next)).try_for_each(|run| {
-                match run {
-                    [one] => self.change(one),
-                    many => self.add_endpoints(many),
-                }
+        let done = operations
+            .chunk_by(|one, next| adds_endpoint(one) && adds_endpoint(next))
+            .try_for_each(|run| match run {
+                [one] => self.change(one),
+                many => self.add_endpoints(many),
             });
         // Invalidate the cache even after an error, because earlier operations may already have changed the maps.
         self.invalidate_flow_cache().and(done)
@@ -204,9 +246,14 @@ impl Maps {
 
     /// Makes the next packet of every flow take the slow path, by incrementing the generation counter.
     pub fn invalidate_flow_cache(&mut self) -> Result<(), BpfMapError> {
-        let generation = self.generation.get(&0, 0).map_err(BpfMapError::new("read", map::GENERATION))?;
+        let generation = self
+            .generation
+            .get(&0, 0)
+            .map_err(BpfMapError::new("read", map::GENERATION))?;
         let next = generation.wrapping_add(1);
-        self.generation.set(0, next, 0).map_err(BpfMapError::new("write", map::GENERATION))
+        self.generation
+            .set(0, next, 0)
+            .map_err(BpfMapError::new("write", map::GENERATION))
     }
 
     /// Adds new entries to the two endpoint maps. Uses batch system calls, because most map entries in a large cluster
@@ -244,16 +291,18 @@ impl Maps {
 
     fn put(&mut self, key: MapKey, value: MapValue) -> Result<(), BpfMapError> {
         match (key, value) {
-            (MapKey::Config, MapValue::Config(config)) => {
-                self.config.set(0, config, 0).map_err(BpfMapError::new("write", map::CONFIG))
-            }
+            (MapKey::Config, MapValue::Config(config)) => self
+                .config
+                .set(0, config, 0)
+                .map_err(BpfMapError::new("write", map::CONFIG)),
             (MapKey::EncryptionDevice, MapValue::EncryptionDevice(ifindex)) => self
                 .encryption_device
                 .set(0, ifindex, 0)
                 .map_err(BpfMapError::new("write", map::ENCRYPTION_DEVICE)),
-            (MapKey::HostDevice, MapValue::HostDevice(ifindex)) => {
-                self.host_device.set(0, ifindex, 0).map_err(BpfMapError::new("write", map::HOST_DEVICE))
-            }
+            (MapKey::HostDevice, MapValue::HostDevice(ifindex)) => self
+                .host_device
+                .set(0, ifindex, 0)
+                .map_err(BpfMapError::new("write", map::HOST_DEVICE)),
             (MapKey::Peer(key), MapValue::Peer(value)) => self.peers.insert(key.into(), value),
             (MapKey::TaskInterface(key), MapValue::TaskInterface(value)) => {
                 self.task_interfaces.insert(key, value)
@@ -266,9 +315,9 @@ impl Maps {
             }
             (MapKey::EndpointById(key), MapValue::Endpoint(value)) => self.endpoints_by_id.insert(key, value),
             (MapKey::PeerAddress(key), MapValue::Present) => self.peer_addresses.insert(key.into(), 0),
-            (MapKey::GuardedPort(address, port, protocol), MapValue::Policy(id)) => {
-                self.guarded_ports.insert(published_key(address, port, protocol), id)
-            }
+            (MapKey::GuardedPort(address, port, protocol), MapValue::Policy(id)) => self
+                .guarded_ports
+                .insert(published_key(address, port, protocol), id),
             (MapKey::NodeAddress(key), MapValue::NodeAddress(value)) => {
                 self.node_addresses.insert(key.into(), value)
             }
@@ -297,7 +346,8 @@ impl Maps {
             FrontendKey::Vip(vni, address) => self.vips.insert(endpoint_key(vni, address), frontend.entry),
             FrontendKey::Published(address, port, protocol) => {
                 let key = published_key(address, port, protocol);
-                self.claim_port(key.port).map_err(BpfMapError::new("write", map::FOREIGN_PORTS))?;
+                self.claim_port(key.port)
+                    .map_err(BpfMapError::new("write", map::FOREIGN_PORTS))?;
                 self.published.insert(key, frontend.entry)
             }
         }
@@ -306,7 +356,8 @@ impl Maps {
     /// Removes `port` from [`map::FOREIGN_PORTS`]. Unpublishing the port does not undo this, because flows may remain.
     fn claim_port(&mut self, port: Be16) -> Result<(), MapError> {
         let (index, bit) = map::port_bit(port);
-        self.foreign_ports.set(index, self.foreign_ports.get(&index, 0)? & !bit, 0)
+        self.foreign_ports
+            .set(index, self.foreign_ports.get(&index, 0)? & !bit, 0)
     }
 
     fn delete(&mut self, key: MapKey) -> Result<(), BpfMapError> {
@@ -334,7 +385,9 @@ impl Maps {
     /// instead of failing. A corrupt backend list then differs from the desired state and gets rewritten.
     fn slice(&self, offset: u32, len: u32) -> Vec<EndpointId> {
         let end = offset.saturating_add(len.min(map::BACKEND_SLICES_LEN));
-        (offset..end).map(|index| self.backend_slices.get(&index, 0).unwrap_or(0)).collect()
+        (offset..end)
+            .map(|index| self.backend_slices.get(&index, 0).unwrap_or(0))
+            .collect()
     }
 }
 
@@ -372,7 +425,10 @@ fn put_all<K: Pod, V: Pod>(
 }
 
 fn endpoint_key(vni: Vni, address: Ipv4Addr) -> EndpointKey {
-    EndpointKey { vni, address: address.into() }
+    EndpointKey {
+        vni,
+        address: address.into(),
+    }
 }
 
 fn published_key(address: Ipv4Addr, port: u16, protocol: Protocol) -> PublishedKey {
@@ -380,7 +436,12 @@ fn published_key(address: Ipv4Addr, port: u16, protocol: Protocol) -> PublishedK
         Protocol::Tcp => TCP,
         Protocol::Udp => UDP,
     };
-    PublishedKey { address: address.into(), port: Be16::new(port), protocol, reserved: 0 }
+    PublishedKey {
+        address: address.into(),
+        port: Be16::new(port),
+        protocol,
+        reserved: 0,
+    }
 }
 
 fn read_published(key: PublishedKey) -> FrontendKey {
@@ -388,5 +449,9 @@ fn read_published(key: PublishedKey) -> FrontendKey {
 }
 
 fn read_protocol(key: PublishedKey) -> Protocol {
-    if key.protocol == TCP { Protocol::Tcp } else { Protocol::Udp }
+    if key.protocol == TCP {
+        Protocol::Tcp
+    } else {
+        Protocol::Udp
+    }
 }

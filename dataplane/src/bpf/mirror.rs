@@ -17,13 +17,21 @@ pub struct Mirror<K, V> {
 
 impl<K: Pod + Eq + std::hash::Hash, V: Pod + PartialEq> Mirror<K, V> {
     pub fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
-        Ok(Self { hash: Hash::open(pins, name)?, wanted: HashMap::new(), is_synced: false })
+        Ok(Self {
+            hash: Hash::open(pins, name)?,
+            wanted: HashMap::new(),
+            is_synced: false,
+        })
     }
 
     /// Opens the map, and takes its current entries as the desired contents.
     pub fn adopt(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
         let hash = Hash::open(pins, name)?;
-        Ok(Self { wanted: hash.read_all()?, hash, is_synced: true })
+        Ok(Self {
+            wanted: hash.read_all()?,
+            hash,
+            is_synced: true,
+        })
     }
 
     pub fn wanted(&self) -> &HashMap<K, V> {
@@ -67,9 +75,17 @@ impl<K: Pod + Eq + std::hash::Hash, V: Pod + PartialEq> Mirror<K, V> {
     pub fn write_all(&mut self) -> Result<u64, BpfMapError> {
         self.is_synced = false;
         let present: HashMap<K, V> = self.hash.read_all()?;
-        let gone = present.keys().filter(|key| !self.wanted.contains_key(key)).map(|key| (*key, None));
-        let differ = self.wanted.iter().filter(|(key, value)| present.get(key) != Some(value));
-        let changes = gone.chain(differ.map(|(key, value)| (*key, Some(*value)))).collect();
+        let gone = present
+            .keys()
+            .filter(|key| !self.wanted.contains_key(key))
+            .map(|key| (*key, None));
+        let differ = self
+            .wanted
+            .iter()
+            .filter(|(key, value)| present.get(key) != Some(value));
+        let changes = gone
+            .chain(differ.map(|(key, value)| (*key, Some(*value))))
+            .collect();
         self.write(changes)
     }
 

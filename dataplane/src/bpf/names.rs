@@ -25,8 +25,17 @@ pub struct NameMaps {
 impl NameMaps {
     /// Opens the pinned BPF maps `DNS_NAMES` and `DNS_NETWORKS`.
     pub fn open(pins: &Pins) -> Result<Self, BpfMapError> {
-        let (names, networks) = (Mirror::open(pins, map::DNS_NAMES)?, Mirror::open(pins, map::DNS_NETWORKS)?);
-        Ok(Self { names, networks, clients: HashMap::new(), watchers: 0, is_initialized: false })
+        let (names, networks) = (
+            Mirror::open(pins, map::DNS_NAMES)?,
+            Mirror::open(pins, map::DNS_NETWORKS)?,
+        );
+        Ok(Self {
+            names,
+            networks,
+            clients: HashMap::new(),
+            watchers: 0,
+            is_initialized: false,
+        })
     }
 
     /// Updates both DNS maps and returns the number of entries written or deleted.
@@ -55,13 +64,21 @@ impl NameMaps {
     /// Registers a subscriber to the DNS query log if `subscribe` is true, or else unregisters one. While there are
     /// subscribers, the eBPF programs pass all queries to the DNS server.
     pub fn watch(&mut self, subscribe: bool) -> Result<(), BpfMapError> {
-        self.watchers = if subscribe { self.watchers + 1 } else { self.watchers.saturating_sub(1) };
+        self.watchers = if subscribe {
+            self.watchers + 1
+        } else {
+            self.watchers.saturating_sub(1)
+        };
         let written = self.change_clients();
         self.disable_on_error(written).map(drop)
     }
 
     fn change_clients(&mut self) -> Result<u64, BpfMapError> {
-        let answered = if self.watchers == 0 { self.clients.clone() } else { HashMap::new() };
+        let answered = if self.watchers == 0 {
+            self.clients.clone()
+        } else {
+            HashMap::new()
+        };
         self.networks.replace(answered)
     }
 
@@ -71,7 +88,10 @@ impl NameMaps {
         if !self.is_initialized {
             return Ok(0);
         }
-        let repaired = self.names.write_all().and_then(|names| Ok(names + self.networks.write_all()?));
+        let repaired = self
+            .names
+            .write_all()
+            .and_then(|names| Ok(names + self.networks.write_all()?));
         self.disable_on_error(repaired)
     }
 

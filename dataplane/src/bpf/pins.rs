@@ -26,7 +26,7 @@ use mesh_abi::net::{
     TaskInterface,
 };
 use mesh_abi::policy::{CounterKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey};
-use mesh_abi::probe::ProbedPeer;
+use mesh_abi::probe::{ProbedPeer, WithdrawalReport};
 use mesh_abi::proxy::{ProxiedKey, ProxiedPort, ProxyTarget};
 use mesh_abi::{Be32, map, program};
 
@@ -71,9 +71,15 @@ impl FlowCapacity {
     /// An entry takes about 165 bytes. When full, the maps use at most 1.5% of the memory, except on small machines
     /// where the minimum sizes apply. Only the `opening` and `requests` maps are preallocated.
     pub fn of_memory(bytes: u64) -> Self {
-        let established = u32::try_from(bytes / 16_384).unwrap_or(u32::MAX).clamp(1 << 16, 1 << 22);
+        let established = u32::try_from(bytes / 16_384)
+            .unwrap_or(u32::MAX)
+            .clamp(1 << 16, 1 << 22);
         let others = (established / 8).max(1 << 15);
-        Self { established, opening: others, requests: others }
+        Self {
+            established,
+            opening: others,
+            requests: others,
+        }
     }
 
     /// Returns the conntrack map capacities for the given number of concurrent connections. The capacity for
@@ -81,7 +87,11 @@ impl FlowCapacity {
     pub fn of_connections(connections: u32) -> Self {
         let established = connections.saturating_mul(2).clamp(1 << 16, 1 << 22);
         let others = (established / 16).max(1 << 12);
-        Self { established, opening: others, requests: others }
+        Self {
+            established,
+            opening: others,
+            requests: others,
+        }
     }
 }
 
@@ -95,7 +105,13 @@ struct MapLayout {
 }
 
 fn layout<K, V>(name: &'static str, kind: MapType, entries: Option<u32>) -> MapLayout {
-    MapLayout { name, kind, key: size_of::<K>(), value: size_of::<V>(), entries }
+    MapLayout {
+        name,
+        kind,
+        key: size_of::<K>(),
+        value: size_of::<V>(),
+        entries,
+    }
 }
 
 fn layouts() -> Vec<MapLayout> {
@@ -118,6 +134,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, u32>(map::BACKEND_SLICES, MapType::Array, Some(map::BACKEND_SLICES_LEN)),
         layout::<u32, u32>(map::ROUND_ROBIN, MapType::PerCpuArray, Some(map::ROUND_ROBIN_LEN)),
         layout::<Be32, ProbedPeer>(map::PROBED_PEERS, MapType::Hash, None),
+        layout::<u32, WithdrawalReport>(map::WITHDRAWALS, MapType::Array, Some(1)),
         layout::<ClientKey, u8>(map::ROUTED_CLIENTS, MapType::LruHash, None),
         layout::<AffinityKey, Affinity>(map::AFFINITIES, MapType::LruHash, None),
         layout::<u32, u32>(map::CONNECTIONS, MapType::LruHash, None),
@@ -147,7 +164,11 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, TaskCounters>(map::TASK_TRAFFIC, MapType::Hash, None),
         layout::<u64, EdgeUsage>(map::EDGE_QUOTAS, MapType::Hash, None),
         layout::<u32, u32>(map::EDGE_METRICS, MapType::Array, Some(1)),
-        layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(mesh_abi::record::RING_BYTES)),
+        layout::<(), ()>(
+            map::FLOW_RECORDS,
+            MapType::RingBuf,
+            Some(mesh_abi::record::RING_BYTES),
+        ),
         layout::<u32, Count>(map::COUNTERS, MapType::PerCpuArray, Some(COUNTERS_LEN)),
         layout::<u32, u64>(map::DROPS, MapType::PerCpuArray, Some(DROPS_LEN)),
     ]
@@ -162,7 +183,9 @@ pub struct Pins {
 impl Pins {
     /// Creates the pin paths for a BPF file system mounted at `<run_dir>/bpf`. Does not access the file system.
     pub fn new(run_dir: &Path) -> Self {
-        Self { bpffs: run_dir.join("bpf") }
+        Self {
+            bpffs: run_dir.join("bpf"),
+        }
     }
 
     /// Mounts the BPF file system if necessary and creates the directories for maps and links.
@@ -181,7 +204,9 @@ impl Pins {
 
     /// Returns the names of all maps that are pinned.
     pub fn pinned_maps() -> impl Iterator<Item = &'static str> {
-        map::ALL.into_iter().filter(|name| !map::NOT_PINNED.contains(name))
+        map::ALL
+            .into_iter()
+            .filter(|name| !map::NOT_PINNED.contains(name))
     }
 
     /// Returns a loader that reuses the pinned maps, and creates and pins any that are missing.
@@ -205,12 +230,14 @@ impl Pins {
 
     /// Returns the pin path of a TCX link.
     pub fn link(&self, at: &Attachment) -> PathBuf {
-        self.links().join(interface_names::link_pin(at.hook.program(), &at.interface))
+        self.links()
+            .join(interface_names::link_pin(at.hook.program(), &at.interface))
     }
 
     /// Returns the pin path of an XDP link. `suffix` distinguishes it from other XDP links.
     pub fn xdp_link(&self, suffix: &str) -> PathBuf {
-        self.links().join(interface_names::link_pin(program::UPLINK_XDP, suffix))
+        self.links()
+            .join(interface_names::link_pin(program::UPLINK_XDP, suffix))
     }
 
     /// Returns the paths of all pinned XDP links.
@@ -244,7 +271,11 @@ impl Pins {
             let path = self.map(layout.name);
             path.exists() && !MapInfo::from_pin(path).is_ok_and(|info| matches_layout(layout, &info))
         };
-        layouts().into_iter().filter(is_outdated).map(|layout| layout.name).collect()
+        layouts()
+            .into_iter()
+            .filter(is_outdated)
+            .map(|layout| layout.name)
+            .collect()
     }
 
     /// Unpins the maps and links that another release created and this release does not use. Unpinning a link detaches
@@ -266,7 +297,9 @@ impl Pins {
     /// keep the size of existing conntrack maps.
     pub fn entries(&self, name: &str) -> Option<u32> {
         let path = self.map(name);
-        path.exists().then(|| MapInfo::from_pin(&path).ok().map(|info| info.max_entries())).flatten()
+        path.exists()
+            .then(|| MapInfo::from_pin(&path).ok().map(|info| info.max_entries()))
+            .flatten()
     }
 
     /// Removes all pins and, if that succeeds, unmounts the file system. Returns the errors that occurred. An error
@@ -334,7 +367,14 @@ mod tests {
     #[test]
     fn conntrack_capacity_scales_with_memory_within_bounds() {
         let small = FlowCapacity::of_memory(256 << 20);
-        assert_eq!(small, FlowCapacity { established: 65_536, opening: 32_768, requests: 32_768 });
+        assert_eq!(
+            small,
+            FlowCapacity {
+                established: 65_536,
+                opening: 32_768,
+                requests: 32_768
+            }
+        );
         assert_eq!(FlowCapacity::of_memory(16 << 30).established, 1 << 20);
         assert_eq!(FlowCapacity::of_memory(u64::MAX).established, 1 << 22);
     }

@@ -28,8 +28,15 @@ pub enum LoadError {
     #[error("the BPF object has no suitable program named {program}")]
     NoProgram { program: &'static str },
     /// The kernel rejected a program, typically in the verifier.
-    #[error("the kernel rejected BPF program {program}: {}{}", root_cause(source), log_end(source))]
-    Refused { program: &'static str, source: ProgramError },
+    #[error(
+        "the kernel rejected BPF program {program}: {}{}",
+        root_cause(source),
+        log_end(source)
+    )]
+    Refused {
+        program: &'static str,
+        source: ProgramError,
+    },
 }
 
 /// Number of trailing lines of the verifier log to include in an error. The reason for a rejection is at the end of the
@@ -38,7 +45,9 @@ const LOG_LINES: usize = 12;
 
 /// Returns the end of the verifier's log, or an empty string if `error` has no log.
 fn log_end(error: &ProgramError) -> String {
-    let ProgramError::LoadError { verifier_log, .. } = error else { return String::new() };
+    let ProgramError::LoadError { verifier_log, .. } = error else {
+        return String::new();
+    };
     let log = verifier_log.to_string();
     let lines: Vec<_> = log.lines().collect();
     match &lines[lines.len().saturating_sub(LOG_LINES)..] {
@@ -57,9 +66,13 @@ fn hint(error: &EbpfError) -> &'static str {
 }
 
 fn write_shares(object: &mut Ebpf, shares: &[Share]) -> Result<(), MapError> {
-    let missing = || MapError::InvalidName { name: map::SHARES.to_owned() };
+    let missing = || MapError::InvalidName {
+        name: map::SHARES.to_owned(),
+    };
     let mut array = Array::<_, Share>::try_from(object.map_mut(map::SHARES).ok_or_else(missing)?)?;
-    (0..).zip(shares).try_for_each(|(index, share)| array.set(index, share, 0))
+    (0..)
+        .zip(shares)
+        .try_for_each(|(index, share)| array.set(index, share, 0))
 }
 
 /// The loaded eBPF programs. Also holds the pin paths and the network namespace that are needed to attach them.
@@ -97,7 +110,9 @@ impl Programs {
     pub fn pin_maps(&self) -> Result<(), HostError> {
         for (name, map) in Pins::pinned_maps().filter_map(|name| Some((name, self.object.map(name)?))) {
             let path = self.pins.map(name);
-            map.pin(&path).map_err(io::Error::other).map_err(HostError::file("pin", &path))?;
+            map.pin(&path)
+                .map_err(io::Error::other)
+                .map_err(HostError::file("pin", &path))?;
         }
         Ok(())
     }
@@ -121,9 +136,15 @@ impl Programs {
         });
         let (shares, slots) = allowance::shares(opening, requests);
         loader.map_max_entries(map::EXCESS_ENTRIES, slots);
-        let mut object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
+        let mut object = loader
+            .load(OBJECT)
+            .map_err(|source| LoadError::Object { source })?;
         write_shares(&mut object, &shares).map_err(|error| LoadError::Object { source: error.into() })?;
-        let mut programs = Self { object, pins: pins.clone(), netns: netns.clone() };
+        let mut programs = Self {
+            object,
+            pins: pins.clone(),
+            netns: netns.clone(),
+        };
         for hook in Hook::ALL {
             programs.load_unattached(hook.program())?;
         }
@@ -151,14 +172,19 @@ impl Programs {
         let pin = self.pins.link(at);
         let netns = self.netns.clone();
         let order = self.order(at).unwrap_or_else(LinkOrder::first);
-        let Ok(program) = self.program(at.hook) else { return Ok(()) };
+        let Ok(program) = self.program(at.hook) else {
+            return Ok(());
+        };
         tcx::attach_pinned(program, &netns, &at.interface, at.hook.direction(), order, &pin)
     }
 
     /// Returns where to attach a program in its interface's TCX chain, or `None` to attach it first. On an uplink
     /// without Ethernet headers, `uplink_ingress` must run after the program that adds the header.
     fn order(&mut self, at: &Attachment) -> Option<LinkOrder> {
-        let before = Attachment { hook: Hook::IpUplinkIngress, interface: at.interface.clone() };
+        let before = Attachment {
+            hook: Hook::IpUplinkIngress,
+            interface: at.interface.clone(),
+        };
         if at.hook != Hook::UplinkIngress || !self.pins.link(&before).exists() {
             return None;
         }
@@ -168,7 +194,11 @@ impl Programs {
     /// Attaches or detaches the XDP program on the interface `uplink`, according to the requested XDP mode `wanted`.
     /// See [`xdp::configure`].
     pub fn configure_xdp(&mut self, wanted: XdpMode, uplink: (&str, u32)) -> Option<XdpStatus> {
-        let name = if wanted == XdpMode::Generic { program::UPLINK_XDP_GENERIC } else { program::UPLINK_XDP };
+        let name = if wanted == XdpMode::Generic {
+            program::UPLINK_XDP_GENERIC
+        } else {
+            program::UPLINK_XDP
+        };
         let program = self.object.program_mut(name)?.try_into().ok()?;
         Some(xdp::configure(program, &self.netns, &self.pins, wanted, uplink))
     }
@@ -202,13 +232,21 @@ impl Programs {
         self.load_unattached(program::PAUSE)?;
         let netns = self.netns.clone();
         let pause = self.named(program::PAUSE)?;
-        let ingress = attachments.iter().filter(|at| at.hook.direction() == TcAttachType::Ingress);
+        let ingress = attachments
+            .iter()
+            .filter(|at| at.hook.direction() == TcAttachType::Ingress);
         let interfaces: BTreeSet<&str> = ingress.map(|at| at.interface.as_str()).collect();
         let attach = |interface| {
             // Only log a failure. The interface no longer exists if its task exited while meshd was stopped.
-            tcx::attach(pause, &netns, interface, TcAttachType::Ingress, LinkOrder::first())
-                .inspect_err(|error| tracing::warn!(%error, "cannot pause an interface"))
-                .ok()
+            tcx::attach(
+                pause,
+                &netns,
+                interface,
+                TcAttachType::Ingress,
+                LinkOrder::first(),
+            )
+            .inspect_err(|error| tracing::warn!(%error, "cannot pause an interface"))
+            .ok()
         };
         Ok(interfaces.into_iter().filter_map(attach).collect())
     }
@@ -228,13 +266,17 @@ impl Programs {
         &mut self,
         name: &'static str,
     ) -> Result<T, BpfMapError> {
-        let map = self.object.take_map(name).ok_or_else(|| MapError::InvalidName { name: name.to_owned() });
+        let map = self.object.take_map(name).ok_or_else(|| MapError::InvalidName {
+            name: name.to_owned(),
+        });
         map.and_then(T::try_from).map_err(BpfMapError::new("open", name))
     }
 
     fn upgrade(&mut self, at: &Attachment) -> Result<bool, TcxError> {
         let pin = self.pins.link(at);
-        let Ok(program) = self.program(at.hook) else { return Ok(false) };
+        let Ok(program) = self.program(at.hook) else {
+            return Ok(false);
+        };
         tcx::update_pinned(program, &at.interface, &pin)
     }
 

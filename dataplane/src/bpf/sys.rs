@@ -44,14 +44,21 @@ const BATCH: u32 = 1024;
 /// of the size of `K` and one value of the size of `V`.
 fn batch_fd<K, V>(map: &MapData) -> io::Result<u32> {
     let info = map.info().map_err(io::Error::other)?;
-    check_layout::<K, V>(info.map_type().map_err(io::Error::other)?, info.key_size(), info.value_size())?;
+    check_layout::<K, V>(
+        info.map_type().map_err(io::Error::other)?,
+        info.key_size(),
+        info.value_size(),
+    )?;
     Ok(map.fd().as_fd().as_raw_fd().cast_unsigned())
 }
 
 /// Checks that a map stores exactly one `K` and one `V` per entry. The batch commands take no buffer sizes, so the
 /// map's layout determines how many bytes the kernel copies. A per-CPU map, for example, has one value per CPU.
 fn check_layout<K, V>(kind: MapType, key_size: u32, value_size: u32) -> io::Result<()> {
-    let (found, expected) = ((key_size as usize, value_size as usize), (size_of::<K>(), size_of::<V>()));
+    let (found, expected) = (
+        (key_size as usize, value_size as usize),
+        (size_of::<K>(), size_of::<V>()),
+    );
     if has_plain_entries(kind) && found == expected {
         return Ok(());
     }
@@ -86,10 +93,14 @@ pub fn walk<K: Pod, V: Pod>(
         // SAFETY: `batch_fd` has checked that a map entry is one `K` and one `V`. Both buffers hold `count` elements.
         // For hash and array maps, the kernel's batch cursor is a `u32`, like `position`.
         let is_last = unsafe { batch(MAP_LOOKUP_BATCH, &mut attr, nix::Error::ENOENT) }?;
-        let mut entries = keys.iter().zip(&values).take(attr.count as usize).map(|(key, value)| {
-            // SAFETY: the kernel has written the first `count` elements, and a `Pod` is valid for any bit pattern.
-            unsafe { (key.assume_init(), value.assume_init()) }
-        });
+        let mut entries = keys
+            .iter()
+            .zip(&values)
+            .take(attr.count as usize)
+            .map(|(key, value)| {
+                // SAFETY: the kernel has written the first `count` elements, and a `Pod` is valid for any bit pattern.
+                unsafe { (key.assume_init(), value.assume_init()) }
+            });
         if !entries.all(|(key, value)| visit(key, value)) || is_last {
             return Ok(());
         }
@@ -115,8 +126,14 @@ pub fn write_all<K: Pod, V: Pod>(
     };
     // SAFETY: `attr` has the kernel's layout. `batch_fd` has checked that an entry is one `K` and one `V`, and both
     // vectors hold at least `count` elements.
-    let result =
-        unsafe { libc::syscall(libc::SYS_bpf, MAP_UPDATE_BATCH, &raw mut attr, size_of::<BatchAttr>()) };
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            MAP_UPDATE_BATCH,
+            &raw mut attr,
+            size_of::<BatchAttr>(),
+        )
+    };
     Ok(nix::Error::result(result).map(drop)?)
 }
 
@@ -143,14 +160,22 @@ pub fn copy_entries(from: &MapData, to: &MapData) -> io::Result<Option<usize>> {
         ..BatchAttr::default()
     };
     let (mut position, mut copied, kept) = (0_u32, 0, old_size.min(new_size));
-    let mut read = BatchAttr { out_batch: address(&raw mut position), ..attr(from) };
+    let mut read = BatchAttr {
+        out_batch: address(&raw mut position),
+        ..attr(from)
+    };
     loop {
-        (read.keys, read.values, read.count) =
-            (address(keys.as_mut_ptr()), address(old_values.as_mut_ptr()), BATCH);
+        (read.keys, read.values, read.count) = (
+            address(keys.as_mut_ptr()),
+            address(old_values.as_mut_ptr()),
+            BATCH,
+        );
         // SAFETY: the buffers hold `count` keys and values of `from`. For hash and array maps, the kernel's batch
         // cursor is a `u32`, like `position`.
         let is_last = unsafe { batch(MAP_LOOKUP_BATCH, &mut read, nix::Error::ENOENT) }?;
-        let values = old_values.chunks_exact(old_size).zip(new_values.chunks_exact_mut(new_size));
+        let values = old_values
+            .chunks_exact(old_size)
+            .zip(new_values.chunks_exact_mut(new_size));
         for (old, new) in values.take(read.count as usize) {
             new[..kept].copy_from_slice(&old[..kept]);
         }

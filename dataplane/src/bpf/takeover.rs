@@ -54,7 +54,9 @@ pub fn take_over(
     let (conntrack, others): (Vec<&str>, Vec<&str>) =
         outdated.iter().partition(|name| map::FLOW_MAPS.contains(*name));
     others.into_iter().try_for_each(|name| copy(pins, name))?;
-    let pause = (!conntrack.is_empty()).then(|| Pause::begin(&mut programs, &pinned)).transpose()?;
+    let pause = (!conntrack.is_empty())
+        .then(|| Pause::begin(&mut programs, &pinned))
+        .transpose()?;
     conntrack.into_iter().try_for_each(|name| copy(pins, name))?;
     let (attached, errors) = programs.upgrade_links(pinned);
     for name in outdated {
@@ -73,13 +75,19 @@ pub fn take_over(
 /// Copies the entries of the pinned map `name` to its replacement, if the two layouts allow that.
 fn copy(pins: &Pins, name: &'static str) -> Result<(), BpfMapError> {
     let copy_all = || {
-        let (old, new) = (MapData::from_pin(pins.map(name))?, MapData::from_pin(pins.replacement(name))?);
+        let (old, new) = (
+            MapData::from_pin(pins.map(name))?,
+            MapData::from_pin(pins.replacement(name))?,
+        );
         copy_entries(&old, &new).map_err(MapError::IoError)
     };
     if let Some(entries) = copy_all().map_err(BpfMapError::new("copy", name))? {
         tracing::info!(map = name, entries, "copied BPF map to its new layout");
     } else {
-        tracing::warn!(map = name, "replaced BPF map with an empty map, because its layout is incompatible");
+        tracing::warn!(
+            map = name,
+            "replaced BPF map with an empty map, because its layout is incompatible"
+        );
     }
     Ok(())
 }
@@ -96,8 +104,11 @@ impl Pause {
     /// Pauses incoming traffic on the interfaces that have an ingress hook in `attachments`, all at the same instant.
     fn begin(programs: &mut Programs, attachments: &BTreeSet<Attachment>) -> Result<Self, DataplaneError> {
         let links = programs.attach_pause(attachments)?;
-        let mut pause =
-            Self { until: programs.take_map(map::PAUSED_UNTIL)?, began: Instant::now(), _links: links };
+        let mut pause = Self {
+            until: programs.take_map(map::PAUSED_UNTIL)?,
+            began: Instant::now(),
+            _links: links,
+        };
         pause.set_end(monotonic_now() + PAUSE_MAX)?;
         std::thread::sleep(DRAIN_TIME);
         Ok(pause)
@@ -111,6 +122,8 @@ impl Pause {
     }
 
     fn set_end(&mut self, time: u64) -> Result<(), BpfMapError> {
-        self.until.set(0, time, 0).map_err(BpfMapError::new("write", map::PAUSED_UNTIL))
+        self.until
+            .set(0, time, 0)
+            .map_err(BpfMapError::new("write", map::PAUSED_UNTIL))
     }
 }

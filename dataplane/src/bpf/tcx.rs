@@ -25,10 +25,16 @@ pub enum TcxError {
     #[error("cannot attach a BPF program to {interface}: {}", root_cause(source))]
     Attach { interface: String, source: ProgramError },
     /// The BPF link has no file descriptor, so it cannot be pinned in bpffs.
-    #[error("cannot get a file descriptor for the BPF link of {interface}: {}", root_cause(source))]
+    #[error(
+        "cannot get a file descriptor for the BPF link of {interface}: {}",
+        root_cause(source)
+    )]
     Link { interface: String, source: LinkError },
     /// The link could not be pinned.
-    #[error("cannot pin a BPF link at {path}: {} (is a BPF file system mounted there?)", root_cause(source))]
+    #[error(
+        "cannot pin a BPF link at {path}: {} (is a BPF file system mounted there?)",
+        root_cause(source)
+    )]
     Pin { path: PathBuf, source: PinError },
     /// The file that pins the BPF link in bpffs could not be removed.
     #[error("cannot remove the BPF link {path}: {source}")]
@@ -53,11 +59,19 @@ pub fn attach(
     direction: TcAttachType,
     order: LinkOrder,
 ) -> Result<FdLink, TcxError> {
-    let refused = |source| TcxError::Attach { interface: interface.to_owned(), source };
+    let refused = |source| TcxError::Attach {
+        interface: interface.to_owned(),
+        source,
+    };
     let order = TcAttachOptions::TcxOrder(order);
-    let id = netns.run(|| program.attach_with_options(interface, direction, order))?.map_err(refused)?;
+    let id = netns
+        .run(|| program.attach_with_options(interface, direction, order))?
+        .map_err(refused)?;
     let link: SchedClassifierLink = program.take_link(id).map_err(refused)?;
-    link.try_into().map_err(|source| TcxError::Link { interface: interface.to_owned(), source })
+    link.try_into().map_err(|source| TcxError::Link {
+        interface: interface.to_owned(),
+        source,
+    })
 }
 
 /// Attaches `program` and pins its link at `pin`. If a link is already pinned there, switches it to `program`
@@ -74,7 +88,10 @@ pub fn attach_pinned(
         return Ok(());
     }
     let link = attach(program, netns, interface, direction, order)?;
-    link.pin(pin).map(drop).map_err(|source| TcxError::Pin { path: pin.to_owned(), source })
+    link.pin(pin).map(drop).map_err(|source| TcxError::Pin {
+        path: pin.to_owned(),
+        source,
+    })
 }
 
 /// Removes a pinned link, which detaches its program. Returns `false` if nothing was pinned.
@@ -82,16 +99,23 @@ pub fn unpin(pin: &Path) -> Result<bool, TcxError> {
     match std::fs::remove_file(pin) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(source) => Err(TcxError::Unpin { path: pin.to_owned(), source }),
+        Err(source) => Err(TcxError::Unpin {
+            path: pin.to_owned(),
+            source,
+        }),
     }
 }
 
 /// Switches the link pinned at `pin` to `program`. Returns `false` if no link is pinned. Also returns `false`, and
 /// removes the pin, if the link is not a TCX link or its interface no longer exists.
 pub fn update_pinned(program: &mut SchedClassifier, interface: &str, pin: &Path) -> Result<bool, TcxError> {
-    let Ok(pinned) = PinnedLink::from_pin(pin) else { return Ok(false) };
+    let Ok(pinned) = PinnedLink::from_pin(pin) else {
+        return Ok(false);
+    };
     let link: Result<SchedClassifierLink, LinkError> = FdLink::from(pinned).try_into();
-    let Ok(link) = link else { return unpin(pin).map(|_| false) };
+    let Ok(link) = link else {
+        return unpin(pin).map(|_| false);
+    };
     match program.attach_to_link(link) {
         Ok(id) => {
             // Close this process's descriptor for the BPF link. The program stays attached, because the link is pinned
@@ -100,7 +124,10 @@ pub fn update_pinned(program: &mut SchedClassifier, interface: &str, pin: &Path)
             Ok(true)
         }
         Err(error) if is_gone(&error) => unpin(pin).map(|_| false),
-        Err(source) => Err(TcxError::Attach { interface: interface.to_owned(), source }),
+        Err(source) => Err(TcxError::Attach {
+            interface: interface.to_owned(),
+            source,
+        }),
     }
 }
 

@@ -49,13 +49,18 @@ impl XdpMode {
             (Self::Auto, Some(driver)) if DRIVERS.contains(&driver) => {
                 (Self::Native, format!("driver {driver}"))
             }
-            (Self::Auto, Some(driver)) => {
-                (Self::Off, format!("driver {driver} is not known to benefit from XDP"))
-            }
+            (Self::Auto, Some(driver)) => (
+                Self::Off,
+                format!("driver {driver} is not known to benefit from XDP"),
+            ),
             (Self::Auto, None) => (Self::Off, "the uplink is not a NIC".to_owned()),
             (mode, _) => (mode, "set by --xdp".to_owned()),
         };
-        XdpStatus { mode, reason, is_tested: false }
+        XdpStatus {
+            mode,
+            reason,
+            is_tested: false,
+        }
     }
 }
 
@@ -64,7 +69,8 @@ impl FromStr for XdpMode {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = [Self::Auto, Self::Native, Self::Generic, Self::Off].into_iter();
-        all.find(|mode| mode.name() == text).ok_or("use auto, native, generic or off")
+        all.find(|mode| mode.name() == text)
+            .ok_or("use auto, native, generic or off")
     }
 }
 
@@ -81,7 +87,11 @@ pub struct XdpStatus {
 
 impl XdpStatus {
     pub(crate) fn off(reason: String) -> Self {
-        Self { mode: XdpMode::Off, reason, is_tested: false }
+        Self {
+            mode: XdpMode::Off,
+            reason,
+            is_tested: false,
+        }
     }
 
     /// Returns whether the program is attached, but has not passed the self-test.
@@ -92,7 +102,11 @@ impl XdpStatus {
 
 impl fmt::Display for XdpStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let note = if self.awaits_test() { "; idle until its self-test passes" } else { "" };
+        let note = if self.awaits_test() {
+            "; idle until its self-test passes"
+        } else {
+            ""
+        };
         write!(f, "{} ({}{note})", self.mode.name(), self.reason)
     }
 }
@@ -112,8 +126,10 @@ pub fn configure(
 ) -> XdpStatus {
     let status = wanted.resolve(driver(name).as_deref());
     let pin = pins.xdp_link(&format!("{}-{index}", status.mode.name()));
-    let others =
-        pins.xdp_links().filter(|other| *other != pin).try_for_each(|other| tcx::unpin(&other).map(drop));
+    let others = pins
+        .xdp_links()
+        .filter(|other| *other != pin)
+        .try_for_each(|other| tcx::unpin(&other).map(drop));
     let done = others.and_then(|()| match status.mode {
         XdpMode::Native => attach(program, netns, name, programs::XdpMode::Driver, &pin),
         XdpMode::Generic => attach(program, netns, name, programs::XdpMode::Skb, &pin),
@@ -123,7 +139,11 @@ pub fn configure(
 }
 
 fn driver(interface: &str) -> Option<String> {
-    let path = Path::new("/sys/class/net").join(interface).join("device/driver").read_link().ok()?;
+    let path = Path::new("/sys/class/net")
+        .join(interface)
+        .join("device/driver")
+        .read_link()
+        .ok()?;
     Some(path.file_name()?.to_string_lossy().into_owned())
 }
 
@@ -134,19 +154,30 @@ fn attach(
     mode: programs::XdpMode,
     pin: &Path,
 ) -> Result<(), TcxError> {
-    let refused = |source| TcxError::Attach { interface: interface.to_owned(), source };
+    let refused = |source| TcxError::Attach {
+        interface: interface.to_owned(),
+        source,
+    };
     if program.fd().is_err() {
         load_with_retry(|| program.load()).map_err(refused)?;
     }
-    let pinned = PinnedLink::from_pin(pin).ok().and_then(|link| XdpLink::try_from(FdLink::from(link)).ok());
+    let pinned = PinnedLink::from_pin(pin)
+        .ok()
+        .and_then(|link| XdpLink::try_from(FdLink::from(link)).ok());
     if let Some(id) = pinned.and_then(|link| program.attach_to_link(link).ok()) {
         return program.take_link(id).map(drop).map_err(refused);
     }
     tcx::unpin(pin)?;
     let id = netns.run(|| program.attach(interface, mode))?.map_err(refused)?;
     let link = FdLink::try_from(program.take_link(id).map_err(refused)?);
-    let link = link.map_err(|source| TcxError::Link { interface: interface.to_owned(), source })?;
-    link.pin(pin).map(drop).map_err(|source| TcxError::Pin { path: pin.to_owned(), source })
+    let link = link.map_err(|source| TcxError::Link {
+        interface: interface.to_owned(),
+        source,
+    })?;
+    link.pin(pin).map(drop).map_err(|source| TcxError::Pin {
+        path: pin.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]
@@ -156,7 +187,10 @@ mod tests {
     #[test]
     fn xdp_mode_depends_on_nic_driver_unless_set_explicitly() {
         let describe = |mode: &str, driver| mode.parse::<XdpMode>().unwrap().resolve(driver).to_string();
-        assert_eq!(describe("auto", Some("ice")), "native (driver ice; idle until its self-test passes)");
+        assert_eq!(
+            describe("auto", Some("ice")),
+            "native (driver ice; idle until its self-test passes)"
+        );
         assert_eq!(
             describe("auto", Some("virtio_net")),
             "off (driver virtio_net is not known to benefit from XDP)"

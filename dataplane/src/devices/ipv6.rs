@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use super::DeviceError;
+use crate::desired::Replies;
 use crate::netlink::{Link, Netlink, Route, Veth};
 use crate::netns::Netns;
 use crate::plan::EndpointDevice;
@@ -20,7 +21,9 @@ fn key(device: &str, name: &str) -> String {
 
 /// Reads a boolean sysctl of `device`. Returns `None` if the device or the kernel has no IPv6.
 pub(super) fn read(netns: &Netns, device: &str, name: &str) -> Option<bool> {
-    sysctl::read(netns, &key(device, name)).ok().map(|value| value != "0")
+    sysctl::read(netns, &key(device, name))
+        .ok()
+        .map(|value| value != "0")
 }
 
 /// Returns whether the kernel was built or booted without IPv6.
@@ -63,13 +66,20 @@ pub(super) async fn observe(
     inside: &Netlink,
     link: &Link,
     wanted: Option<Ipv6Addr>,
+    replies: Option<Replies>,
 ) -> Result<Option<Ipv6Addr>, DeviceError> {
     let addresses = inside.reachable_ipv6_addresses(link.index).await?;
     Ok(match wanted {
         None => addresses.first().copied(),
         Some(_) if lacks_ipv6(inside.netns()) => wanted,
         Some(address) => {
-            let is_routed = inside.ipv6_routes().await?.contains(&Route::default_via(ROUTER, &link.name));
+            let is_routed = match replies {
+                Some(replies) => inside.reply_gateway(address.into(), replies).await? == Some(ROUTER),
+                None => inside
+                    .ipv6_routes()
+                    .await?
+                    .contains(&Route::default_via(ROUTER, &link.name)),
+            };
             wanted.filter(|_| is_routed && addresses.contains(&address))
         }
     })
@@ -78,7 +88,9 @@ pub(super) async fn observe(
 /// Gives the interface with a task's default route its IPv6 address and default route, or removes both.
 pub(super) async fn configure(inside: &Netlink, device: &EndpointDevice) -> Result<(), DeviceError> {
     let name = device.inside.as_str();
-    let Some(address) = device.ipv6_address else { return Ok(disable(inside.netns(), name)?) };
+    let Some(address) = device.ipv6_address else {
+        return Ok(disable(inside.netns(), name)?);
+    };
     if lacks_ipv6(inside.netns()) {
         return Ok(());
     }
@@ -86,11 +98,23 @@ pub(super) async fn configure(inside: &Netlink, device: &EndpointDevice) -> Resu
     sysctl::write_existing(inside.netns(), &[(&key("lo", "disable_ipv6"), "0")])?;
     enable(inside.netns(), name)?;
     inside.add_address(name, IpAddr::V6(address).into()).await?;
+    if let Some(replies) = device.replies {
+        return Ok(inside
+            .route_replies(address.into(), &Route::default_via(ROUTER, name), replies)
+            .await?);
+    }
     // Keep a running task's outgoing connections on the interface that had the default route.
     if !device.dns_route
-        && let Some(previous) =
-            inside.ipv6_routes().await?.iter().find(|it| it.gateway == Some(ROUTER) && it.link != name)
-        && let Some(source) = inside.addresses(&previous.link).await?.iter().find(|it| it.addr().is_ipv6())
+        && let Some(previous) = inside
+            .ipv6_routes()
+            .await?
+            .iter()
+            .find(|it| it.gateway == Some(ROUTER) && it.link != name)
+        && let Some(source) = inside
+            .addresses(&previous.link)
+            .await?
+            .iter()
+            .find(|it| it.addr().is_ipv6())
     {
         inside.set_source_route(source.addr(), previous).await?;
     }

@@ -36,13 +36,20 @@ pub struct Waiting {
 impl Waiting {
     /// Creates a buffer that holds up to `capacity` fragments.
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, ..Self::default() }
+        Self {
+            capacity,
+            ..Self::default()
+        }
     }
 
     /// Buffers the fragment `record` of the packet `key`. If the buffer was full, evicts the fragments of one packet to
     /// make room and returns that packet's key.
     pub fn keep(&mut self, key: Key, origin: Origin, record: Vec<u8>, now: Instant) -> Option<Key> {
-        let evicted = if self.by_age.len() < self.capacity { None } else { self.evict() };
+        let evicted = if self.by_age.len() < self.capacity {
+            None
+        } else {
+            self.evict()
+        };
         self.count += 1;
         self.by_packet.insert((key, self.count), (origin, record));
         self.by_origin.entry(origin).or_default().insert(self.count, key);
@@ -80,7 +87,11 @@ impl Waiting {
     }
 
     fn evict(&mut self) -> Option<Key> {
-        let (_, &key) = self.by_origin.values().max_by_key(|fragments| fragments.len())?.first_key_value()?;
+        let (_, &key) = self
+            .by_origin
+            .values()
+            .max_by_key(|fragments| fragments.len())?
+            .first_key_value()?;
         self.release(key);
         Some(key)
     }

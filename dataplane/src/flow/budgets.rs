@@ -10,7 +10,7 @@ use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
 use mesh_abi::conntrack::{Flow, FlowKey, SECOND, State, TCP};
 use mesh_abi::map;
 use mesh_abi::net::GATEWAY_ENDPOINTS;
-use mesh_process::limits::Resource;
+use mesh_process::limits::{self, Resource};
 
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
@@ -56,17 +56,28 @@ pub struct Census {
 impl Census {
     /// Starts a census of a map with `capacity` entries.
     pub fn new(capacity: u64) -> Self {
-        Self { capacity, owners: HashMap::new() }
+        Self {
+            capacity,
+            owners: HashMap::new(),
+        }
     }
 
     /// Counts both entries of a flow, given its forward entry.
     pub fn add_flow(&mut self, key: &FlowKey, flow: &Flow) {
         let is_open = flow.state != State::Closing as u8;
-        self.add(Owner::of(key, flow), entries_per_flow(flow.kind), is_open, key.protocol);
+        self.add(
+            Owner::of(key, flow),
+            entries_per_flow(flow.kind),
+            is_open,
+            key.protocol,
+        );
     }
 
     fn add(&mut self, owner: Owner, entries: u64, is_open: bool, protocol: u8) {
-        for payer in [owner.group()].into_iter().chain((owner != owner.group()).then_some(owner)) {
+        for payer in [owner.group()]
+            .into_iter()
+            .chain((owner != owner.group()).then_some(owner))
+        {
             let usage = self.owners.entry(payer).or_default();
             usage.all += entries;
             usage.open += if is_open { entries } else { 0 };
@@ -82,7 +93,11 @@ impl Census {
     /// Clients leave an eighth of their space to the tasks, however many addresses they have.
     fn free(&self, owner: Owner, counted: fn(Usage) -> u64) -> u64 {
         let space = self.capacity.saturating_sub(counted(self.usage(Owner::TASKS)));
-        let space = if owner.group() == Owner::CLIENTS { space * 7 / 8 } else { space };
+        let space = if owner.group() == Owner::CLIENTS {
+            space * 7 / 8
+        } else {
+            space
+        };
         space.saturating_sub(counted(self.usage(Owner::CLIENTS)))
     }
 
@@ -91,7 +106,11 @@ impl Census {
     fn budget(&self, owner: Owner, expires: u64) -> Budget {
         let (own, free) = (self.usage(owner), self.free(owner, |usage| usage.all));
         if owner == owner.group() {
-            return Budget { granted: free * 15 / 16, expires, ..Budget::default() };
+            return Budget {
+                granted: free * 15 / 16,
+                expires,
+                ..Budget::default()
+            };
         }
         let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / LOWEST_LIMIT_DIVISOR);
         let granted = ((own.all + free) * 7 / 8).saturating_sub(own.all);
@@ -111,10 +130,18 @@ impl Census {
 
     /// Returns the budgets of both groups, of the owners above the minimum share, and of the `local` tasks.
     fn budgets(&self, local: impl Iterator<Item = Owner>, expires: u64) -> HashMap<Owner, Budget> {
-        let large = self.owners.iter().filter(|(_, usage)| usage.all > self.capacity / MINIMUM_SHARE_DIVISOR);
-        let owners =
-            [Owner::TASKS, Owner::CLIENTS].into_iter().chain(large.map(|(owner, _)| *owner)).chain(local);
-        owners.take(FLOW_BUDGETS_LEN as usize).map(|owner| (owner, self.budget(owner, expires))).collect()
+        let large = self
+            .owners
+            .iter()
+            .filter(|(_, usage)| usage.all > self.capacity / MINIMUM_SHARE_DIVISOR);
+        let owners = [Owner::TASKS, Owner::CLIENTS]
+            .into_iter()
+            .chain(large.map(|(owner, _)| *owner))
+            .chain(local);
+        owners
+            .take(FLOW_BUDGETS_LEN as usize)
+            .map(|owner| (owner, self.budget(owner, expires)))
+            .collect()
     }
 }
 
@@ -142,18 +169,18 @@ pub fn grant(pins: &Pins, census: &Census, state: Option<&DesiredState>) -> Resu
 }
 
 /// Returns the name of `owner` for `meshctl doctor`.
-pub fn name(owner: Owner, state: Option<&DesiredState>) -> String {
+pub fn name(owner: Owner, state: Option<&DesiredState>) -> limits::Owner {
     if owner.class == Owner::CLIENTS.class {
-        return format!("client {}", Ipv4Addr::from_bits(owner.id));
+        return limits::Owner::client(Ipv4Addr::from_bits(owner.id));
     } else if owner.group() == Owner::CLIENTS {
-        return format!(
-            "client {}/64",
+        return limits::Owner::client(format_args!(
+            "{}/64",
             Ipv6Addr::from_bits(u128::from(owner.class) << 96 | u128::from(owner.id) << 64)
-        );
+        ));
     }
     match state.and_then(|state| state.endpoints.get(&owner.id)) {
-        Some(endpoint) if !endpoint.task.is_empty() => format!("task {}", endpoint.task),
-        _ => format!("endpoint {}", owner.id),
+        Some(endpoint) if !endpoint.task.is_empty() => format!("task {}", endpoint.task).into(),
+        _ => format!("endpoint {}", owner.id).into(),
     }
 }
 
@@ -174,7 +201,10 @@ mod tests {
     fn filled_by(owners: impl IntoIterator<Item = Owner>, is_open: bool) -> Census {
         let mut census = Census::new(CAPACITY);
         for owner in owners {
-            let granted = census.budget(owner, 0).granted.min(census.budget(owner.group(), 0).granted);
+            let granted = census
+                .budget(owner, 0)
+                .granted
+                .min(census.budget(owner.group(), 0).granted);
             census.add(owner, granted, is_open, TCP);
         }
         census
@@ -188,7 +218,10 @@ mod tests {
             assert_eq!(census.budgets(std::iter::empty(), 0)[&greedy].is_tcp_blocked, 1);
             for other in [client(2), Owner::task(2), Owner::CLIENTS, Owner::TASKS] {
                 let budget = census.budget(other, 0);
-                assert!(budget.is_blocked == 0 && budget.granted > CAPACITY / 16, "{other:?}: {budget:?}");
+                assert!(
+                    budget.is_blocked == 0 && budget.granted > CAPACITY / 16,
+                    "{other:?}: {budget:?}"
+                );
             }
         }
     }
@@ -213,7 +246,10 @@ mod tests {
         let mut census = Census::new(CAPACITY);
         census.add(client(1), CAPACITY / 16, true, TCP);
         census.add(client(2), CAPACITY * 13 / 16, true, TCP);
-        assert_eq!([1, 2].map(|address| census.budget(client(address), 0).is_blocked), [0, 1]);
+        assert_eq!(
+            [1, 2].map(|address| census.budget(client(address), 0).is_blocked),
+            [0, 1]
+        );
     }
 
     #[test]
@@ -222,11 +258,17 @@ mod tests {
         let budget = census.budget(task, 0);
         census.add(task, budget.granted - u64::from(budget.tcp_reserve), true, UDP);
         let budget = census.budget(task, 0);
-        assert_eq!((budget.is_blocked, budget.is_tcp_blocked, budget.granted), (1, 0, CAPACITY / 16));
+        assert_eq!(
+            (budget.is_blocked, budget.is_tcp_blocked, budget.granted),
+            (1, 0, CAPACITY / 16)
+        );
     }
 
     #[test]
     fn closed_connections_do_not_block_their_owner() {
-        assert_eq!(filled_by([client(1); 10], false).budget(client(1), 0).is_blocked, 0);
+        assert_eq!(
+            filled_by([client(1); 10], false).budget(client(1), 0).is_blocked,
+            0
+        );
     }
 }

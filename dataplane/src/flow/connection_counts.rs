@@ -19,7 +19,11 @@ impl Recount {
     /// Starts the count of each backend at 0. Fails if the map cannot be read.
     pub fn start(pins: &Pins) -> Result<Self, BpfMapError> {
         let map = Hash::open(pins, map::CONNECTIONS)?;
-        let counts = map.read_all::<Vec<_>>()?.into_iter().map(|(backend, _)| (backend, 0)).collect();
+        let counts = map
+            .read_all::<Vec<_>>()?
+            .into_iter()
+            .map(|(backend, _)| (backend, 0))
+            .collect();
         Ok(Self { map, counts })
     }
 
@@ -32,9 +36,11 @@ impl Recount {
 
     /// Replaces the counts in the map. Fails if the map cannot be written.
     pub fn write(mut self) -> Result<(), BpfMapError> {
-        self.counts.into_iter().try_for_each(|(backend, count)| match count {
-            0 => self.map.remove(&backend),
-            _ => self.map.insert(backend, count),
-        })
+        self.counts
+            .into_iter()
+            .try_for_each(|(backend, count)| match count {
+                0 => self.map.remove(&backend),
+                _ => self.map.insert(backend, count),
+            })
     }
 }

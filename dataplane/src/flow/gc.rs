@@ -92,8 +92,13 @@ impl Collector {
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let stop = Arc::new(AtomicBool::new(false));
         let collected = Arc::new(AtomicU64::new(0));
-        let maps = (0..).zip(map::FLOW_MAPS).map(|(table, name)| FlowMap::open(pins, table, name));
-        let (mut maps, mut tasks) = (maps.collect::<Result<Vec<_>, _>>()?, TaskSockets::new(applied.clone()));
+        let maps = (0..)
+            .zip(map::FLOW_MAPS)
+            .map(|(table, name)| FlowMap::open(pins, table, name));
+        let (mut maps, mut tasks) = (
+            maps.collect::<Result<Vec<_>, _>>()?,
+            TaskSockets::new(applied.clone()),
+        );
         let usages = maps.iter().map(|map| map.usage.clone()).collect();
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
         let pins = pins.clone();
@@ -109,7 +114,13 @@ impl Collector {
                     state: state.as_deref(),
                     blocked: &blocked,
                 };
-                let mut pass = Pass { program: &program, tasks: &mut tasks, timeouts, now, deleted: 0 };
+                let mut pass = Pass {
+                    program: &program,
+                    tasks: &mut tasks,
+                    timeouts,
+                    now,
+                    deleted: 0,
+                };
                 let result = pass.run(&pins, &mut maps);
                 count.fetch_add(pass.deleted, Ordering::Relaxed);
                 tasks.end();
@@ -129,7 +140,12 @@ impl Collector {
                 thread::park_timeout(GC_INTERVAL);
             }
         })?;
-        Ok(Self { stop, collected, usages, thread: Some(thread) })
+        Ok(Self {
+            stop,
+            collected,
+            usages,
+            thread: Some(thread),
+        })
     }
 
     /// Returns the usage of each conntrack map as of the last garbage collection pass.
@@ -174,8 +190,15 @@ struct FlowMap {
 
 impl FlowMap {
     fn open(pins: &Pins, table: u8, name: &'static str) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let limit = pins.entries(name).ok_or("cannot read the capacity of a conntrack map")?.into();
-        let usage = TableUsage { table: FlowTable::name_of(name), limit, entries: Arc::default() };
+        let limit = pins
+            .entries(name)
+            .ok_or("cannot read the capacity of a conntrack map")?
+            .into();
+        let usage = TableUsage {
+            table: FlowTable::name_of(name),
+            limit,
+            entries: Arc::default(),
+        };
         Ok(Self {
             map: Hash::open(pins, name)?,
             table,
@@ -208,7 +231,9 @@ impl Pass<'_> {
     /// Deletes every flow that has ended, and renews the budgets and the connection counts of backends. Returns the
     /// blocked clients, except those on this node, for whose connections the programs never search.
     fn run(&mut self, pins: &Pins, maps: &mut [FlowMap]) -> Result<Vec<Owner>, BpfMapError> {
-        let [flows, evicting @ ..] = maps else { return Ok(Vec::new()) };
+        let [flows, evicting @ ..] = maps else {
+            return Ok(Vec::new());
+        };
         let mut census = Census::new(flows.usage.limit);
         let mut counts = Recount::start(pins)?;
         let found = self.sweep(flows, |key, flow| {
@@ -226,8 +251,12 @@ impl Pass<'_> {
         let own = Hash::<Be32, NodeAddress>::open(pins, map::NODE_ADDRESSES)?;
         let is_local =
             |address| matches!(address, LOOPBACK_CLIENT | TASK_CLIENT) || own.get(&address).is_some();
-        let clients = blocked.into_iter().filter(|owner| owner.group() == Owner::CLIENTS);
-        Ok(clients.filter(|it| it.class != Owner::CLIENTS.class || !is_local(Be32::new(it.id))).collect())
+        let clients = blocked
+            .into_iter()
+            .filter(|owner| owner.group() == Owner::CLIENTS);
+        Ok(clients
+            .filter(|it| it.class != Owner::CLIENTS.class || !is_local(Be32::new(it.id)))
+            .collect())
     }
 
     /// Walks `flows` once, deletes the expired flows and calls `count` for each remaining entry. Returns the number of
@@ -238,7 +267,9 @@ impl Pass<'_> {
         mut count: impl FnMut(&FlowKey, &Flow),
     ) -> Result<u64, BpfMapError> {
         self.timeouts.under_pressure = flows.under_pressure;
-        flows.still_in_use.retain(|_, since| self.now.saturating_sub(*since) < RECHECK_AFTER);
+        flows
+            .still_in_use
+            .retain(|_, since| self.now.saturating_sub(*since) < RECHECK_AFTER);
         let deleted_before = self.deleted;
         let mut kept = 0;
         let mut keep = |key: &FlowKey, flow: &Flow| {
@@ -250,11 +281,21 @@ impl Pass<'_> {
         let mut result = Ok(());
         flows.map.walk(|key, flow| {
             let cutoff = self.now.saturating_sub(self.timeouts.of(&key, &flow));
-            let expiry = Expiry { key, table: flows.table, is_gone: 0, deleted: 0, cutoff };
+            let expiry = Expiry {
+                key,
+                table: flows.table,
+                is_gone: 0,
+                deleted: 0,
+                cutoff,
+            };
             if flow.seen >= cutoff {
                 keep(&key, &flow);
             } else if !needs_socket_check(&key, &flow) {
-                batch.push(Candidate { expiry, flow, is_fake: false });
+                batch.push(Candidate {
+                    expiry,
+                    flow,
+                    is_fake: false,
+                });
             } else if ![key, flow.partner(key.protocol)]
                 .iter()
                 .any(|key| flows.still_in_use.contains_key(key))
@@ -278,7 +319,10 @@ impl Pass<'_> {
             .and_then(|()| self.delete(&mut batch, &mut fakes, &mut keep))
             .map_err(|error| failed(error.into()))?;
         flows.usage.entries.store(kept, Ordering::Relaxed);
-        for (client, _) in fakes.into_iter().filter(|(_, count)| *count >= FAKE_CONNECTIONS_MIN) {
+        for (client, _) in fakes
+            .into_iter()
+            .filter(|(_, count)| *count >= FAKE_CONNECTIONS_MIN)
+        {
             FAKE_CONNECTIONS.reached(budgets::name(client, None));
         }
         Ok(kept + self.deleted - deleted_before)
@@ -287,7 +331,10 @@ impl Pass<'_> {
     /// Checks an idle entry of a connection that has not been closed. Returns `None` if the connection is still in use.
     fn check_socket(&mut self, map: &Hash<FlowKey, Flow>, expiry: Expiry, flow: Flow) -> Option<Candidate> {
         let key = &expiry.key;
-        let seen = map.get(&flow.partner(key.protocol)).map_or(0, |partner| partner.seen).max(flow.seen);
+        let seen = map
+            .get(&flow.partner(key.protocol))
+            .map_or(0, |partner| partner.seen)
+            .max(flow.seen);
         if seen >= expiry.cutoff {
             return None;
         }
@@ -371,8 +418,11 @@ impl Timeouts<'_> {
         // - The flow goes to another node, and the conntrack map is more than half full.
         // - The flow belongs to a local task, and the list of local tasks has been loaded. The garbage collector uses
         //   that list to check for an open socket before it deletes the flow.
-        let may_expire_early =
-            if flow.kind == Kind::Remote as u8 { self.under_pressure } else { self.tasks_loaded };
+        let may_expire_early = if flow.kind == Kind::Remote as u8 {
+            self.under_pressure
+        } else {
+            self.tasks_loaded
+        };
         let exists = |id: u32| self.state.is_none_or(|state| state.endpoints.contains_key(&id));
         let is_cut_off = flow.ends.is_set() && self.state.is_some_and(|state| state.node.ipv6.is_none());
         if is_cut_off || (self.tasks_loaded && may_be_abandoned(flow, suspects_fakes, exists)) {
@@ -414,14 +464,34 @@ mod tests {
 
     #[test]
     fn only_idle_forwarded_connections_of_blocked_client_expire() {
-        let key = |client| FlowKey::new(0, Tuple { src: Be32::new(client), ..Tuple::default() }, TCP);
-        let cases =
-            [(1, Kind::Remote, 61), (2, Kind::Remote, 61), (1, Kind::Published, 61), (1, Kind::Remote, 59)];
+        let key = |client| {
+            FlowKey::new(
+                0,
+                Tuple {
+                    src: Be32::new(client),
+                    ..Tuple::default()
+                },
+                TCP,
+            )
+        };
+        let cases = [
+            (1, Kind::Remote, 61),
+            (2, Kind::Remote, 61),
+            (1, Kind::Published, 61),
+            (1, Kind::Remote, 59),
+        ];
         let expired = cases.map(|(client, kind, idle)| {
-            let flow = Flow { kind: kind as u8, state: State::Established as u8, ..Flow::default() };
+            let flow = Flow {
+                kind: kind as u8,
+                state: State::Established as u8,
+                ..Flow::default()
+            };
             idle * SECOND
-                > Timeouts { blocked: &[Owner::client(Be32::new(1))], ..Timeouts::default() }
-                    .of(&key(client), &flow)
+                > Timeouts {
+                    blocked: &[Owner::client(Be32::new(1))],
+                    ..Timeouts::default()
+                }
+                .of(&key(client), &flow)
         });
         assert_eq!(expired, [true, false, false, false]);
     }
@@ -433,8 +503,12 @@ mod tests {
             (Kind::Remote, [false, false, false, true]),
             (Kind::Vip, [false, false, true, true]),
         ] {
-            let flow =
-                Flow { kind: kind as u8, state: State::Established as u8, opener: 1, ..Flow::default() };
+            let flow = Flow {
+                kind: kind as u8,
+                state: State::Established as u8,
+                opener: 1,
+                ..Flow::default()
+            };
             let cases = [(false, true), (true, true), (false, false), (true, false)];
             let found = cases.map(|(pressure, exists)| may_be_abandoned(&flow, pressure, |_| exists));
             assert_eq!(found, expected, "{kind:?}");

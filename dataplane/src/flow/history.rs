@@ -102,7 +102,9 @@ impl History {
 
     /// Remembers the IPv6 settings, which are needed for events from before they were applied or after they are gone.
     pub(super) fn follow_settings(&mut self, applied: &Applied) {
-        self.ipv6 = Some(applied.ipv6_settings()).filter(Settings::is_enabled).unwrap_or(self.ipv6);
+        self.ipv6 = Some(applied.ipv6_settings())
+            .filter(Settings::is_enabled)
+            .unwrap_or(self.ipv6);
     }
 
     /// Stores an event. Its owner is the caller's service, or the called service if the caller is not a task.
@@ -113,13 +115,20 @@ impl History {
             endpoint.service.hash(&mut hasher);
             Some((endpoint.clone(), hasher.finish().to_le_bytes()[0]))
         };
-        self.services.keep(raw.service, raw.at, |number| applied.services.name(number).map(str::to_owned));
+        self.services.keep(raw.service, raw.at, |number| {
+            applied.services.name(number).map(str::to_owned)
+        });
         self.endpoints.keep(target, raw.at, endpoint);
         let caller = self.endpoints.keep(raw.opener, raw.at, endpoint);
         let owner = caller.map_or(raw.service.to_le_bytes()[0], |(_, owner)| *owner);
         let is_success = raw.event == Event::New as u8 || raw.event == Event::Closed as u8;
         let stored = Stored { raw, target, owner };
-        if is_success { &mut self.successes } else { &mut self.failures }.push(stored);
+        if is_success {
+            &mut self.successes
+        } else {
+            &mut self.failures
+        }
+        .push(stored);
         stored
     }
 
@@ -127,7 +136,12 @@ impl History {
     pub(super) fn decode(&self, stored: &Stored) -> Option<FlowRecord> {
         let endpoint = |id| self.endpoints.get(id).map(|(endpoint, _)| endpoint);
         let decode = |settings| {
-            record::decode(stored, settings, self.services.get(stored.raw.service).cloned(), endpoint)
+            record::decode(
+                stored,
+                settings,
+                self.services.get(stored.raw.service).cloned(),
+                endpoint,
+            )
         };
         // While IPv6 is off, the programs compute the short forms of a dropped packet with the default settings.
         decode(self.ipv6).or_else(|| decode(Settings::default()))
@@ -142,17 +156,27 @@ impl History {
         let failures = query.failures.then_some(&self.failures);
         let successes = query.successes.then_some(&self.successes);
         let in_period = || {
-            let newest_first = failures.into_iter().chain(successes).flat_map(|log| log.iter().rev());
+            let newest_first = failures
+                .into_iter()
+                .chain(successes)
+                .flat_map(|log| log.iter().rev());
             newest_first.filter(|stored| query.period.contains(&stored.raw.at))
         };
-        let mut matching = in_period().filter_map(|stored| self.decode(stored)).filter(wanted);
+        let mut matching = in_period()
+            .filter_map(|stored| self.decode(stored))
+            .filter(wanted);
         let mut records: Vec<_> = matching.by_ref().take(query.limit).collect();
         // The clock is coarse, so the reversal is needed to keep simultaneous events in order.
         records.reverse();
         records.sort_by_key(|record| record.at);
         let since = *query.period.start();
         let overwritten = |log: Option<&Log<_>>| log?.overwritten_until().filter(|until| *until >= since);
-        let flagged = |flag| in_period().filter(|it| it.raw.flags & flag != 0).map(|it| it.raw.at).max();
+        let flagged = |flag| {
+            in_period()
+                .filter(|it| it.raw.flags & flag != 0)
+                .map(|it| it.raw.at)
+                .max()
+        };
         let gaps = [
             (since < self.started).then_some(HistoryGap::Started(self.started)),
             overwritten(successes).map(HistoryGap::SuccessesOverwritten),
@@ -212,12 +236,23 @@ mod tests {
     use crate::FlowEvent;
     use crate::desired::DesiredState;
 
-    const ALL: HistoryQuery =
-        HistoryQuery { period: 1..=u64::MAX, successes: true, failures: true, limit: 3 };
+    const ALL: HistoryQuery = HistoryQuery {
+        period: 1..=u64::MAX,
+        successes: true,
+        failures: true,
+        limit: 3,
+    };
 
     fn raw(at: u64, event: Event) -> Raw {
         let reason = DropReason::PolicyAllow as u8;
-        Raw { at, event: event as u8, reason, protocol: TCP, kind: Kind::Vip as u8, ..Raw::default() }
+        Raw {
+            at,
+            event: event as u8,
+            reason,
+            protocol: TCP,
+            kind: Kind::Vip as u8,
+            ..Raw::default()
+        }
     }
 
     fn times(history: &History, query: &HistoryQuery) -> (Vec<u64>, Vec<HistoryGap>) {
@@ -238,9 +273,31 @@ mod tests {
             panic!("{gaps:?}")
         };
         let period = until..=until + 1;
-        assert_eq!(times(&history, &HistoryQuery { period, ..ALL }), (vec![until + 1], vec![gaps[0]]));
-        assert_eq!(times(&history, &HistoryQuery { period: until + 1..=until + 1, ..ALL }).1, []);
-        assert_eq!(times(&history, &HistoryQuery { successes: false, ..ALL }), (vec![1], vec![]));
+        assert_eq!(
+            times(&history, &HistoryQuery { period, ..ALL }),
+            (vec![until + 1], vec![gaps[0]])
+        );
+        assert_eq!(
+            times(
+                &history,
+                &HistoryQuery {
+                    period: until + 1..=until + 1,
+                    ..ALL
+                }
+            )
+            .1,
+            []
+        );
+        assert_eq!(
+            times(
+                &history,
+                &HistoryQuery {
+                    successes: false,
+                    ..ALL
+                }
+            ),
+            (vec![1], vec![])
+        );
         assert!((SUCCESSES_MAX + FAILURES_MAX) * size_of::<Stored>() < 6_400_000);
     }
 
@@ -248,11 +305,25 @@ mod tests {
     fn omissions_are_reported_only_for_their_period() {
         let mut history = History::new(5);
         for (at, flags) in [(6, RATE_LIMITED), (7, RING_FULL), (8, 0)] {
-            history.push(Raw { flags, ..raw(at, Event::Dropped) }, 0, &Applied::default());
+            history.push(
+                Raw {
+                    flags,
+                    ..raw(at, Event::Dropped)
+                },
+                0,
+                &Applied::default(),
+            );
         }
-        let gaps = [HistoryGap::Started(5), HistoryGap::RateLimited(6), HistoryGap::RingFull(7)];
+        let gaps = [
+            HistoryGap::Started(5),
+            HistoryGap::RateLimited(6),
+            HistoryGap::RingFull(7),
+        ];
         assert_eq!(times(&history, &ALL).1, gaps);
-        assert_eq!(times(&history, &HistoryQuery { period: 8..=9, ..ALL }), (vec![8], vec![]));
+        assert_eq!(
+            times(&history, &HistoryQuery { period: 8..=9, ..ALL }),
+            (vec![8], vec![])
+        );
     }
 
     #[test]
@@ -261,10 +332,22 @@ mod tests {
             "vni": 1, "address": "10.0.0.2", "location": {"Remote": "192.0.2.12"}, "service": "app", "task": "app.1.x"
         });
         let mut state: DesiredState = serde_json::from_str(include_str!("../plan/golden/web.json")).unwrap();
-        state.endpoints.insert(7, serde_json::from_value(endpoint).unwrap());
-        let applied = Applied { state: Some(Arc::new(state)), ..Applied::default() };
+        state
+            .endpoints
+            .insert(7, serde_json::from_value(endpoint).unwrap());
+        let applied = Applied {
+            state: Some(Arc::new(state)),
+            ..Applied::default()
+        };
         let mut history = History::new(0);
-        history.push(Raw { opener: 7, ..raw(1, Event::Dropped) }, 0, &applied);
+        history.push(
+            Raw {
+                opener: 7,
+                ..raw(1, Event::Dropped)
+            },
+            0,
+            &applied,
+        );
         history.push(raw(2, Event::New), 7, &Applied::default());
         let (records, _) = history.find(&ALL, |_| true);
         assert_eq!(records[0].event, FlowEvent::Dropped("policy-allow"));
@@ -280,6 +363,9 @@ mod tests {
             names.keep(1, id.into(), |_| (id == 2).then_some(1));
         }
         assert!(names.0.len() <= NAMES_MAX);
-        assert_eq!([1, 2, 19_999].map(|id| names.get(id).is_some()), [true, false, true]);
+        assert_eq!(
+            [1, 2, 19_999].map(|id| names.get(id).is_some()),
+            [true, false, true]
+        );
     }
 }

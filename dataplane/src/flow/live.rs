@@ -35,7 +35,9 @@ pub fn live_flows(
     }
     let measure = |(key, flow, live): (FlowKey, Flow, LiveFlow)| LiveFlow {
         figures: read_counters(&meters, meter::tag(&key, &flow)),
-        socket: sockets.as_mut().and_then(|sockets| sockets.statistics(&key, &flow)),
+        socket: sockets
+            .as_mut()
+            .and_then(|sockets| sockets.statistics(&key, &flow)),
         ..live
     };
     Ok(open.into_iter().chain(closed).take(limit).map(measure).collect())
@@ -68,7 +70,11 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
         ingress_node: super::node(flow.node),
     };
     let age = now.saturating_sub(u64::from(flow.created) * SECOND);
-    let state = if flow.flags & REFUSED == 0 { super::state(flow.state)? } else { FlowState::Refused };
+    let state = if flow.flags & REFUSED == 0 {
+        super::state(flow.state)?
+    } else {
+        FlowState::Refused
+    };
     let endpoint = |id| applied.state.as_ref()?.endpoints.get(&id);
     Some(LiveFlow {
         path: path.with_endpoints(endpoint, [flow.opener, flow.backend], &flow.rewrite)?,
@@ -82,5 +88,8 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
 
 fn read_counters(meters: &Array<MapData, Meter>, tag: u32) -> Option<FlowCounters> {
     let own = |slot| meters.get(&slot, 0).ok().filter(|meter| meter.tag == tag);
-    meter::slots(tag).into_iter().find_map(own).map(|meter| FlowCounters::new(meter.bytes, meter.handshake))
+    meter::slots(tag)
+        .into_iter()
+        .find_map(own)
+        .map(|meter| FlowCounters::new(meter.bytes, meter.handshake))
 }

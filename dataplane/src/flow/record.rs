@@ -51,8 +51,16 @@ impl Records {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (live, (requests, mut requested)) = (broadcast::channel(SUBSCRIBER_BUFFER).0, mpsc::channel(1));
-        let handle = Self { live: live.clone(), requests };
-        let mut reader = Reader { endpoints, applied, live, history: History::new(monotonic_now()) };
+        let handle = Self {
+            live: live.clone(),
+            requests,
+        };
+        let mut reader = Reader {
+            endpoints,
+            applied,
+            live,
+            history: History::new(monotonic_now()),
+        };
         let task = essential::spawn_forever("flow record reader", async move {
             loop {
                 let request = tokio::select! {
@@ -108,12 +116,18 @@ impl Reader {
             && let Some(item) = ring.next()
         {
             taken += 1;
-            let Some(mut raw) = sys::read_value::<Raw>(&item) else { continue };
+            let Some(mut raw) = sys::read_value::<Raw>(&item) else {
+                continue;
+            };
             let mut target = raw.backend;
             // A dropped or audited packet has no conntrack entry, so look up its endpoints by address.
             if target == 0 {
                 let vni = raw.vni;
-                let id_at = |address| self.endpoints.get(&EndpointKey { vni, address }).map_or(0, |it| it.id);
+                let id_at = |address| {
+                    self.endpoints
+                        .get(&EndpointKey { vni, address })
+                        .map_or(0, |it| it.id)
+                };
                 target = id_at(raw.original.dst);
                 if raw.opener == 0 {
                     raw.opener = id_at(raw.original.src);
@@ -137,8 +151,12 @@ pub(super) fn decode<'a>(
     service: Option<String>,
     endpoint: impl Fn(EndpointId) -> Option<&'a desired::Endpoint>,
 ) -> Option<FlowRecord> {
-    let reason =
-        || DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason).map(|reason| reason.name());
+    let reason = || {
+        DropReason::ALL
+            .iter()
+            .find(|reason| **reason as u8 == raw.reason)
+            .map(|reason| reason.name())
+    };
     let event = match raw.event {
         number if number == Event::New as u8 => FlowEvent::New,
         number if number == Event::Closed as u8 => FlowEvent::Closed,
@@ -173,9 +191,17 @@ pub(super) fn decode<'a>(
         (DropReason::PolicyClients, Label::Clients),
         (DropReason::PolicyEgress, Label::Egress),
     ];
-    let label =
-        labels.into_iter().find(|(reason, _)| *reason as u8 == raw.reason).map(|(_, label)| label.key());
-    Some(FlowRecord { at: raw.at, event, path, figures, label })
+    let label = labels
+        .into_iter()
+        .find(|(reason, _)| *reason as u8 == raw.reason)
+        .map(|(_, label)| label.key());
+    Some(FlowRecord {
+        at: raw.at,
+        event,
+        path,
+        figures,
+        label,
+    })
 }
 
 #[cfg(test)]
@@ -208,11 +234,17 @@ mod tests {
         let read = read(&record()).unwrap();
         assert_eq!((read.at, read.event), (7, FlowEvent::New));
         let path = read.path;
-        assert_eq!((path.protocol, path.kind, path.network), (FlowProtocol::Tcp, FlowKind::Published, None));
+        assert_eq!(
+            (path.protocol, path.kind, path.network),
+            (FlowProtocol::Tcp, FlowKind::Published, None)
+        );
         assert_eq!(path.client.to_string(), "192.0.2.200:40000");
         assert_eq!(path.frontend.to_string(), "192.0.2.11:8080");
         assert_eq!(path.backend.to_string(), "10.0.0.3:80");
-        assert_eq!((path.endpoint, path.ingress_node), (42, Some([192, 0, 2, 11].into())));
+        assert_eq!(
+            (path.endpoint, path.ingress_node),
+            (42, Some([192, 0, 2, 11].into()))
+        );
     }
 
     #[test]

@@ -57,7 +57,11 @@ impl TaskSockets {
     /// Creates a `TaskSockets` that does not know the local tasks yet. [`Self::begin`] loads the list of tasks from
     /// `applied`.
     pub fn new(applied: watch::Receiver<Applied>) -> Self {
-        Self { applied, tasks: None, open: HashMap::new() }
+        Self {
+            applied,
+            tasks: None,
+            open: HashMap::new(),
+        }
     }
 
     /// Refreshes the list of local tasks at the start of a conntrack garbage collection pass. Returns whether the list
@@ -78,7 +82,11 @@ impl TaskSockets {
     /// loaded.
     pub fn state(&mut self, key: &FlowKey, flow: &Flow) -> SocketState {
         let connection = self.connection(key, flow);
-        if self.tasks.as_ref().is_some_and(|tasks| !tasks.contains_key(&connection.owner)) {
+        if self
+            .tasks
+            .as_ref()
+            .is_some_and(|tasks| !tasks.contains_key(&connection.owner))
+        {
             return SocketState::Closed;
         }
         // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
@@ -98,9 +106,15 @@ impl TaskSockets {
         let mut addresses = Addresses::default();
         if flow.ends.is_set() {
             let applied = self.applied.borrow();
-            let backend = applied.state.as_ref().and_then(|state| state.endpoints.get(&flow.backend));
+            let backend = applied
+                .state
+                .as_ref()
+                .and_then(|state| state.endpoints.get(&flow.backend));
             if !(flow.kind == Kind::Published as u8 && backend.is_some_and(is_translated)) {
-                addresses = Addresses { settings: applied.ipv6_settings(), ends: flow.ends };
+                addresses = Addresses {
+                    settings: applied.ipv6_settings(),
+                    ends: flow.ends,
+                };
             }
         }
         Connection::new(key, flow, &addresses)
@@ -117,11 +131,17 @@ impl TaskSockets {
 }
 
 fn namespaces(state: &DesiredState) -> HashMap<(Vni, Ipv4Addr), PathBuf> {
-    state.local_endpoints().map(|(vni, address, local)| ((vni, address), local.netns.clone())).collect()
+    state
+        .local_endpoints()
+        .map(|(vni, address, local)| ((vni, address), local.netns.clone()))
+        .collect()
 }
 
 fn open(netns: &Path) -> Option<Socket> {
-    Netns::open(netns).ok()?.run(|| Socket::new(NETLINK_SOCK_DIAG).ok()).ok()?
+    Netns::open(netns)
+        .ok()?
+        .run(|| Socket::new(NETLINK_SOCK_DIAG).ok())
+        .ok()?
 }
 
 fn is_open(socket: &InetResponse) -> bool {
@@ -145,9 +165,20 @@ impl Connection {
         if flow.direction == Direction::Reverse as u8 {
             (client_side, server_side) = (server_side, client_side);
         }
-        let (vni, sent) = if flow.kind == Kind::Published as u8 { server_side } else { client_side };
-        let owner = (vni, if vni == PROXY_VNI { PROXY_ADDRESS } else { sent.src }.into());
-        Self { owner, local: addresses.source(&sent), remote: addresses.destination(&sent) }
+        let (vni, sent) = if flow.kind == Kind::Published as u8 {
+            server_side
+        } else {
+            client_side
+        };
+        let owner = (
+            vni,
+            if vni == PROXY_VNI { PROXY_ADDRESS } else { sent.src }.into(),
+        );
+        Self {
+            owner,
+            local: addresses.source(&sent),
+            remote: addresses.destination(&sent),
+        }
     }
 
     fn state(&self, socket: &Socket) -> io::Result<SocketState> {
@@ -159,12 +190,23 @@ impl Connection {
     }
 
     fn statistics(&self, socket: &Socket) -> Option<SocketStatistics> {
-        let found = self.look_up(socket, ExtensionFlags::INFO).ok()?.filter(|found| is_open(found))?;
-        let info =
-            found.nlas.iter().find_map(|nla| if let Nla::TcpInfo(info) = nla { Some(info) } else { None })?;
+        let found = self
+            .look_up(socket, ExtensionFlags::INFO)
+            .ok()?
+            .filter(|found| is_open(found))?;
+        let info = found.nlas.iter().find_map(|nla| {
+            if let Nla::TcpInfo(info) = nla {
+                Some(info)
+            } else {
+                None
+            }
+        })?;
         let field = |offset: usize| Some(u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
         let rtt = u64::from(field(RTT_OFFSET)?) * 1_000;
-        Some(SocketStatistics { rtt, retransmissions: field(RETRANSMISSIONS_OFFSET)? })
+        Some(SocketStatistics {
+            rtt,
+            retransmissions: field(RETRANSMISSIONS_OFFSET)?,
+        })
     }
 
     /// Looks up the socket that would receive a segment of this connection.
@@ -228,8 +270,16 @@ mod tests {
             (Kind::Published, 7, "10.0.1.3:80", "192.0.2.200:40000"),
             (Kind::Vip, 1, "192.0.2.200:40000", "192.0.2.11:8080"),
         ] {
-            let flow = Flow { kind: kind as u8, ..Flow::default() };
-            let forward = Flow { rewrite, partner_vni: 7, direction: Direction::Forward as u8, ..flow };
+            let flow = Flow {
+                kind: kind as u8,
+                ..Flow::default()
+            };
+            let forward = Flow {
+                rewrite,
+                partner_vni: 7,
+                direction: Direction::Forward as u8,
+                ..flow
+            };
             let reverse = Flow {
                 rewrite: original.reversed(),
                 partner_vni: 1,
@@ -244,7 +294,10 @@ mod tests {
                 remote: remote.parse().unwrap(),
             };
             assert_eq!(Connection::new(&key, &forward, &Addresses::default()), expected);
-            assert_eq!(Connection::new(&forward.partner(TCP), &reverse, &Addresses::default()), expected);
+            assert_eq!(
+                Connection::new(&forward.partner(TCP), &reverse, &Addresses::default()),
+                expected
+            );
         }
     }
 
@@ -259,22 +312,35 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (served, _) = listener.accept().unwrap();
         let local = client.local_addr().unwrap();
-        let connection =
-            Connection { owner: (1, Ipv4Addr::LOCALHOST), local, remote: client.peer_addr().unwrap() };
+        let connection = Connection {
+            owner: (1, Ipv4Addr::LOCALHOST),
+            local,
+            remote: client.peer_addr().unwrap(),
+        };
         let socket = Socket::new(NETLINK_SOCK_DIAG).unwrap();
         let is_alive = || connection.state(&socket).unwrap() == SocketState::Open;
         assert!(is_alive());
         let SocketStatistics { rtt, retransmissions } = connection.statistics(&socket).unwrap();
-        assert!((1_000..1_000_000_000).contains(&rtt) && retransmissions == 0, "{rtt} {retransmissions}");
+        assert!(
+            (1_000..1_000_000_000).contains(&rtt) && retransmissions == 0,
+            "{rtt} {retransmissions}"
+        );
         client.shutdown(std::net::Shutdown::Write).unwrap();
         assert!(is_alive(), "a half-closed connection should still have a socket");
         drop(served);
         drop(client);
         assert!(!is_alive(), "socket should be closed or in TIME-WAIT");
-        let listening = Connection { local: listener.local_addr().unwrap(), remote: local, ..connection };
+        let listening = Connection {
+            local: listener.local_addr().unwrap(),
+            remote: local,
+            ..connection
+        };
         assert_eq!(listening.state(&socket).unwrap(), SocketState::Closed);
         assert_eq!(listening.statistics(&socket), None);
-        let forwarded = Connection { local: foreign.parse().unwrap(), ..listening };
+        let forwarded = Connection {
+            local: foreign.parse().unwrap(),
+            ..listening
+        };
         assert_eq!(forwarded.state(&socket).unwrap(), SocketState::Absent);
     }
 }

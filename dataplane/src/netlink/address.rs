@@ -14,8 +14,16 @@ impl Netlink {
     /// without duplicate address detection.
     pub async fn add_address(&self, link: &str, address: IpNet) -> Result<(), NetlinkError> {
         let index = self.link(link).await?.index;
-        let mut request = self.handle.address().add(index, address.addr(), address.prefix_len()).replace();
-        request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, address.addr().is_ipv6());
+        let mut request = self
+            .handle
+            .address()
+            .add(index, address.addr(), address.prefix_len())
+            .replace();
+        request
+            .message_mut()
+            .header
+            .flags
+            .set(AddressHeaderFlags::Nodad, address.addr().is_ipv6());
         request
             .execute()
             .await
@@ -32,7 +40,9 @@ impl Netlink {
     pub async fn all_addresses(&self) -> Result<BTreeMap<u32, Vec<IpNet>>, NetlinkError> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for message in self.list_addresses().await? {
-            all.entry(message.header.index).or_default().extend(read_address(&message));
+            all.entry(message.header.index)
+                .or_default()
+                .extend(read_address(&message));
         }
         Ok(all)
     }
@@ -43,8 +53,14 @@ impl Netlink {
         let flags =
             AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated | AddressHeaderFlags::Tentative;
         let all = self.list_addresses().await?;
-        let unstable = all.iter().filter(|message| message.header.flags.intersects(flags));
-        Ok(unstable.filter_map(read_address).map(|net| net.addr()).filter(IpAddr::is_ipv6).collect())
+        let unstable = all
+            .iter()
+            .filter(|message| message.header.flags.intersects(flags));
+        Ok(unstable
+            .filter_map(read_address)
+            .map(|net| net.addr())
+            .filter(IpAddr::is_ipv6)
+            .collect())
     }
 
     /// Returns the IPv6 addresses at which other machines can reach the link `index` for a long time. Deprecated
@@ -87,10 +103,18 @@ impl Netlink {
             .try_collect()
             .await
             .map_err(refused)?;
-        let Some(found) = messages.into_iter().find(|message| read_address(message) == Some(address)) else {
+        let Some(found) = messages
+            .into_iter()
+            .find(|message| read_address(message) == Some(address))
+        else {
             return Ok(false);
         };
-        self.handle.address().del(found).execute().await.map_err(refused)?;
+        self.handle
+            .address()
+            .del(found)
+            .execute()
+            .await
+            .map_err(refused)?;
         Ok(true)
     }
 

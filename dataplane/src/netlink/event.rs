@@ -39,8 +39,10 @@ impl NetEvents {
                 MulticastGroup::Ipv6Ifaddr,
             ])
         })?;
-        let (connection, handle, messages) =
-            made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;
+        let (connection, handle, messages) = made.map_err(|source| NetlinkError::Socket {
+            netns: netns.name().to_owned(),
+            source,
+        })?;
         essential::spawn("netlink events", connection);
         let stream = messages
             .filter_map(move |(message, _)| {

@@ -18,7 +18,9 @@ impl Netlink {
     /// Returns whether the namespace has any IPsec policy. Returns `false` if the query fails, as on a kernel without
     /// IPsec.
     pub fn has_ipsec_policies(&self) -> bool {
-        self.netns.run(|| has_policies().unwrap_or(false)).unwrap_or(false)
+        self.netns
+            .run(|| has_policies().unwrap_or(false))
+            .unwrap_or(false)
     }
 }
 

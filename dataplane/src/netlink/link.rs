@@ -43,7 +43,10 @@ pub enum LinkKind {
 
 /// A network interface as reported by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent properties of the interface")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the flags are independent properties of the interface"
+)]
 pub struct Link {
     /// Interface index within the namespace.
     pub index: u32,
@@ -123,13 +126,19 @@ impl Netlink {
 
     /// Returns the link with this index, or `None` if it does not exist.
     pub async fn link_at(&self, index: u32) -> Result<Option<Link>, NetlinkError> {
-        Self::first_link(self.handle.link().get().match_index(index), &format!("interface {index}")).await
+        Self::first_link(
+            self.handle.link().get().match_index(index),
+            &format!("interface {index}"),
+        )
+        .await
     }
 
     async fn first_link(request: LinkGetRequest, name: &str) -> Result<Option<Link>, NetlinkError> {
         let mut responses = Box::pin(request.execute());
-        let response =
-            responses.try_next().await.map_err(|error| NetlinkError::new(format!("find {name}"), error));
+        let response = responses
+            .try_next()
+            .await
+            .map_err(|error| NetlinkError::new(format!("find {name}"), error));
         match response {
             Ok(found) => Ok(found.as_ref().map(read_link)),
             Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(None),
@@ -139,30 +148,42 @@ impl Netlink {
 
     /// Returns the link with this name. Fails with [`NetlinkError::NoSuchLink`] if it does not exist.
     pub async fn link(&self, name: &str) -> Result<Link, NetlinkError> {
-        self.find_link(name).await?.ok_or_else(|| NetlinkError::NoSuchLink {
-            name: name.to_owned(),
-            netns: self.netns.name().to_owned(),
-        })
+        self.find_link(name)
+            .await?
+            .ok_or_else(|| NetlinkError::NoSuchLink {
+                name: name.to_owned(),
+                netns: self.netns.name().to_owned(),
+            })
     }
 
     /// Creates a veth pair with each end directly in its target namespace. Both ends are down.
     pub async fn add_veth(&self, veth: &Veth<'_>) -> Result<(), NetlinkError> {
-        let peer = end(LinkMessageBuilder::<LinkUnspec>::new().name(veth.there.name), &veth.there, veth.mtu);
+        let peer = end(
+            LinkMessageBuilder::<LinkUnspec>::new().name(veth.there.name),
+            &veth.there,
+            veth.mtu,
+        );
         let mut peer_message = peer.build();
         // If no namespace is requested for the peer end, pass the netlink socket's namespace explicitly instead of
         // relying on the kernel's default.
         if veth.there.netns.is_none() {
-            peer_message.attributes.push(LinkAttribute::NetNsFd(self.netns.as_raw_fd()));
+            peer_message
+                .attributes
+                .push(LinkAttribute::NetNsFd(self.netns.as_raw_fd()));
         }
         let here = LinkMessageBuilder::<LinkVeth>::new(veth.here.name, veth.there.name)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)));
         let message = end(here, &veth.here, veth.mtu).build();
-        self.add(message, || format!("create veth pair {} and {}", veth.here.name, veth.there.name)).await
+        self.add(message, || {
+            format!("create veth pair {} and {}", veth.here.name, veth.there.name)
+        })
+        .await
     }
 
     /// Creates a bridge without bringing it up.
     pub async fn add_bridge(&self, name: &str) -> Result<(), NetlinkError> {
-        self.add(LinkBridge::new(name).build(), || format!("create bridge {name}")).await
+        self.add(LinkBridge::new(name).build(), || format!("create bridge {name}"))
+            .await
     }
 
     /// Creates a VXLAN device without bringing it up.
@@ -175,7 +196,10 @@ impl Netlink {
             .append_info_data(InfoVxlan::UDPCsum(false))
             .append_info_data(InfoVxlan::UDPZeroCsumRX(true))
             .build();
-        self.add(message, || format!("create VXLAN device {} on UDP port {}", vxlan.name, vxlan.port)).await
+        self.add(message, || {
+            format!("create VXLAN device {} on UDP port {}", vxlan.name, vxlan.port)
+        })
+        .await
     }
 
     /// Adds a link to `bridge`, or removes the link from its bridge if `bridge` is `None`.
@@ -184,15 +208,26 @@ impl Netlink {
             Some(bridge) => self.link(bridge).await?.index,
             None => 0,
         };
-        self.change(name, "change the bridge membership of interface", |message| message.controller(index))
-            .await
+        self.change(name, "change the bridge membership of interface", |message| {
+            message.controller(index)
+        })
+        .await
     }
 
     /// Brings a link up or down. If the link is a veth whose peer is up, both ends can send when this returns.
     pub async fn set_up(&self, name: &str, up: bool) -> Result<(), NetlinkError> {
         let (link, action) = (self.link(name).await?, if up { "bring up" } else { "bring down" });
-        self.change_link(&link, action, |message| if up { message.up() } else { message.down() }).await?;
-        if up && link.kind == LinkKind::Veth { self.wait_for_peer(&link).await } else { Ok(()) }
+        self.change_link(
+            &link,
+            action,
+            |message| if up { message.up() } else { message.down() },
+        )
+        .await?;
+        if up && link.kind == LinkKind::Veth {
+            self.wait_for_peer(&link).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Waits up to about two seconds for the peer of `veth` to become operational, unless the peer has no carrier. A
@@ -204,7 +239,10 @@ impl Netlink {
         let Some(index) = veth.peer else { return Ok(()) };
         for _ in 0..PEER_POLLS {
             let mut request = self.handle.link().get().match_index(index);
-            request.message_mut().attributes.extend(veth.peer_netns.map(LinkAttribute::IfNetnsId));
+            request
+                .message_mut()
+                .attributes
+                .extend(veth.peer_netns.map(LinkAttribute::IfNetnsId));
             match Self::first_link(request, &format!("the peer of {}", veth.name)).await? {
                 Some(peer) if peer.carrier && !peer.operational => {
                     tokio::time::sleep(PEER_POLL_INTERVAL).await;
@@ -217,29 +255,42 @@ impl Netlink {
 
     /// Disables ARP on a link.
     pub async fn disable_arp(&self, name: &str) -> Result<(), NetlinkError> {
-        self.change(name, "disable ARP on", |message| message.arp(false)).await
+        self.change(name, "disable ARP on", |message| message.arp(false))
+            .await
     }
 
     /// Sets the MTU of a link.
     pub async fn set_mtu(&self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
-        self.change(name, "set the MTU of", |message| message.mtu(mtu)).await
+        self.change(name, "set the MTU of", |message| message.mtu(mtu))
+            .await
     }
 
     /// Sets the length of a link's transmit queue, in packets.
     pub async fn set_queue_length(&self, name: &str, packets: u32) -> Result<(), NetlinkError> {
         let length = LinkAttribute::TxQueueLen(packets);
-        self.change(name, "set the queue length of", |message| message.append_extra_attribute(length)).await
+        self.change(name, "set the queue length of", |message| {
+            message.append_extra_attribute(length)
+        })
+        .await
     }
 
     /// Sets the MAC address of a link.
     pub async fn set_mac(&self, name: &str, mac: Mac) -> Result<(), NetlinkError> {
-        self.change(name, "set the MAC address of", |message| message.address(mac.0.to_vec())).await
+        self.change(name, "set the MAC address of", |message| {
+            message.address(mac.0.to_vec())
+        })
+        .await
     }
 
     /// Deletes a link. Returns `false` if it did not exist.
     pub async fn delete_link(&self, name: &str) -> Result<bool, NetlinkError> {
-        let Some(link) = self.find_link(name).await? else { return Ok(false) };
-        NetlinkError::deleted(self.handle.link().del(link.index).execute().await, format!("delete {name}"))
+        let Some(link) = self.find_link(name).await? else {
+            return Ok(false);
+        };
+        NetlinkError::deleted(
+            self.handle.link().del(link.index).execute().await,
+            format!("delete {name}"),
+        )
     }
 
     /// Deletes several links with one request, so that the kernel waits for RCU readers only once. Skips links that do
@@ -247,7 +298,11 @@ impl Netlink {
     pub async fn delete_links(&self, names: &[String]) -> Result<(), NetlinkError> {
         let mut found = 0;
         for name in names {
-            match self.change(name, "set the link group of", |message| message.link_group(DELETE_GROUP)).await
+            match self
+                .change(name, "set the link group of", |message| {
+                    message.link_group(DELETE_GROUP)
+                })
+                .await
             {
                 Ok(()) => found += 1,
                 Err(error) if error.is_gone() => {}
@@ -257,13 +312,20 @@ impl Netlink {
         if found == 0 {
             return Ok(());
         }
-        let group = LinkMessageBuilder::<LinkUnspec>::new().link_group(DELETE_GROUP).build();
+        let group = LinkMessageBuilder::<LinkUnspec>::new()
+            .link_group(DELETE_GROUP)
+            .build();
         let result = self.handle.link().del_with_message(group).execute().await;
         NetlinkError::deleted(result, format!("delete {}", names.join(", "))).map(drop)
     }
 
     async fn add(&self, message: LinkMessage, action: impl Fn() -> String) -> Result<(), NetlinkError> {
-        self.handle.link().add(message).execute().await.map_err(|error| NetlinkError::new(action(), error))
+        self.handle
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(|error| NetlinkError::new(action(), error))
     }
 
     async fn change(
@@ -357,7 +419,9 @@ fn read_kind(infos: &[LinkInfo]) -> LinkKind {
 fn read_vxlan(infos: &[LinkInfo]) -> LinkKind {
     let (mut port, mut external) = (0, false);
     for info in infos {
-        let LinkInfo::Data(InfoData::Vxlan(attributes)) = info else { continue };
+        let LinkInfo::Data(InfoData::Vxlan(attributes)) = info else {
+            continue;
+        };
         for attribute in attributes {
             match attribute {
                 InfoVxlan::Port(value) => port = *value,

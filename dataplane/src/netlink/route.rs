@@ -34,12 +34,20 @@ impl Route {
             IpAddr::V4(_) => IpNet::V4(Ipv4Net::default()),
             IpAddr::V6(_) => IpNet::V6(Ipv6Net::default()),
         };
-        Self { destination: any, gateway: Some(gateway), link: link.to_owned() }
+        Self {
+            destination: any,
+            gateway: Some(gateway),
+            link: link.to_owned(),
+        }
     }
 
     /// Returns a route to a destination that is directly reachable on `link`.
     pub fn on_link(destination: IpNet, link: &str) -> Self {
-        Self { destination, gateway: None, link: link.to_owned() }
+        Self {
+            destination,
+            gateway: None,
+            link: link.to_owned(),
+        }
     }
 }
 
@@ -87,7 +95,9 @@ impl Netlink {
         let route = Route::on_link(IpAddr::V6(address).into(), link);
         let mut message = self.message(&route).await?;
         message.attributes.push(RouteAttribute::Table(LOCAL_TABLE));
-        message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
+        message
+            .attributes
+            .extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
         let added = self.handle.route().add(message).replace().execute().await;
         added.map_err(|error| NetlinkError::new(format!("add {route}"), error))
     }
@@ -98,9 +108,20 @@ impl Netlink {
         let failed = |error| NetlinkError::new(format!("add {route} for packets from {source}"), error);
         let mut message = self.message(route).await?;
         message.header.table = SOURCE_TABLE;
-        self.handle.route().add(message).replace().execute().await.map_err(failed)?;
-        let rule =
-            self.handle.rule().add().table_id(SOURCE_TABLE.into()).action(RuleAction::ToTable).replace();
+        self.handle
+            .route()
+            .add(message)
+            .replace()
+            .execute()
+            .await
+            .map_err(failed)?;
+        let rule = self
+            .handle
+            .rule()
+            .add()
+            .table_id(SOURCE_TABLE.into())
+            .action(RuleAction::ToTable)
+            .replace();
         match source {
             IpAddr::V4(source) => rule.v4().source_prefix(source, 32).execute().await,
             IpAddr::V6(source) => rule.v6().source_prefix(source, 128).execute().await,
@@ -120,38 +141,52 @@ impl Netlink {
 
     /// Returns the IPv4 routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, NetlinkError> {
-        self.main_routes(RouteMessageBuilder::<Ipv4Addr>::new().build()).await
+        self.main_routes(RouteMessageBuilder::<Ipv4Addr>::new().build())
+            .await
     }
 
     /// Returns the IPv6 routes in the main table.
     pub async fn ipv6_routes(&self) -> Result<Vec<Route>, NetlinkError> {
-        self.main_routes(RouteMessageBuilder::<Ipv6Addr>::new().build()).await
+        self.main_routes(RouteMessageBuilder::<Ipv6Addr>::new().build())
+            .await
     }
 
     async fn main_routes(&self, request: RouteMessage) -> Result<Vec<Route>, NetlinkError> {
         let links = self.links().await?;
         let messages = self.list_routes(request).await?;
-        let name = |index| links.iter().find(|link| link.index == index).map(|link| link.name.clone());
-        Ok(messages.iter().filter_map(|message| read_route(message, &name)).collect())
+        let name = |index| {
+            links
+                .iter()
+                .find(|link| link.index == index)
+                .map(|link| link.name.clone())
+        };
+        Ok(messages
+            .iter()
+            .filter_map(|message| read_route(message, &name))
+            .collect())
     }
 
     /// Returns the prefix and interface index of each IPv4 route that was added as with `ip route add local`.
     pub async fn local_routes(&self) -> Result<Vec<(Ipv4Net, u32)>, NetlinkError> {
-        let filter = RouteMessageBuilder::<Ipv4Addr>::new().table_id(LOCAL_TABLE).kind(RouteType::Local);
+        let filter = RouteMessageBuilder::<Ipv4Addr>::new()
+            .table_id(LOCAL_TABLE)
+            .kind(RouteType::Local);
         // Let the kernel filter the routes, because a router can have a million others.
         let messages = Self::connect(&self.netns, true)?
             .list_routes(filter.protocol(RouteProtocol::Unspec).build())
             .await?;
-        let added = messages.iter().filter(|message| message.header.protocol != RouteProtocol::Kernel);
+        let added = messages
+            .iter()
+            .filter(|message| message.header.protocol != RouteProtocol::Kernel);
         Ok(added.filter_map(read_local_route).collect())
     }
 
-    async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetlinkError> {
+    pub(super) async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetlinkError> {
         let listed = self.handle.route().get(request).execute().try_collect().await;
         listed.map_err(|error| NetlinkError::new("list routes".to_owned(), error))
     }
 
-    async fn message(&self, route: &Route) -> Result<RouteMessage, NetlinkError> {
+    pub(super) async fn message(&self, route: &Route) -> Result<RouteMessage, NetlinkError> {
         let index = self.link(&route.link).await?.index;
         Ok(match (route.destination, route.gateway) {
             (IpNet::V4(net), gateway) => {
@@ -197,8 +232,11 @@ fn read_route(message: &RouteMessage, name: &impl Fn(u32) -> Option<String>) -> 
         return None;
     }
     let is_ipv6 = message.header.address_family == AddressFamily::Inet6;
-    let mut destination =
-        if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
+    let mut destination = if is_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    };
     let (mut gateway, mut link) = (None, None);
     for attribute in &message.attributes {
         match attribute {
@@ -209,7 +247,11 @@ fn read_route(message: &RouteMessage, name: &impl Fn(u32) -> Option<String>) -> 
         }
     }
     let destination = IpNet::new(destination, message.header.destination_prefix_length).ok()?;
-    Some(Route { destination, gateway, link: link? })
+    Some(Route {
+        destination,
+        gateway,
+        link: link?,
+    })
 }
 
 fn read_local_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
@@ -221,7 +263,9 @@ fn read_local_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
             _ => {}
         }
     }
-    Ipv4Net::new(destination?, message.header.destination_prefix_length).ok().zip(link)
+    Ipv4Net::new(destination?, message.header.destination_prefix_length)
+        .ok()
+        .zip(link)
 }
 
 fn read_address(address: &RouteAddress) -> Option<IpAddr> {

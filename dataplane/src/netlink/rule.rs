@@ -36,11 +36,22 @@ impl Netlink {
                 error,
             )
         };
-        let rules: Vec<RuleMessage> =
-            self.handle.rule().get(IpVersion::V4).execute().try_collect().await.map_err(refused)?;
+        let rules: Vec<RuleMessage> = self
+            .handle
+            .rule()
+            .get(IpVersion::V4)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(refused)?;
         let present: Vec<u16> = rules.iter().filter_map(port_of).collect();
         for old in present.iter().filter(|old| Some(**old) != port) {
-            self.handle.rule().del(root_only_rule(*old)).execute().await.map_err(refused)?;
+            self.handle
+                .rule()
+                .del(root_only_rule(*old))
+                .execute()
+                .await
+                .map_err(refused)?;
         }
         if let Some(port) = port.filter(|port| !present.contains(port))
             && self.can_avoid_uplinks(uplinks).await.unwrap_or(true)
@@ -59,7 +70,11 @@ impl Netlink {
         for name in uplinks {
             indexes.extend(self.find_link(name).await.ok()?.map(|link| link.index));
         }
-        let routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        let routes = self
+            .handle
+            .route()
+            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
+            .execute();
         let mut routes = std::pin::pin!(routes);
         let mut count = 0;
         let mut found = self.has_ipsec_policies();
@@ -78,9 +93,9 @@ fn avoids_uplinks(route: &RouteMessage, uplinks: &[u32]) -> bool {
         |all: &[RouteAttribute]| all.iter().any(|it| matches!(it, RouteAttribute::EncapType(_)));
     let uses_uplinks = route.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::Oif(index) => uplinks.contains(index),
-        RouteAttribute::MultiPath(hops) => {
-            hops.iter().all(|hop| uplinks.contains(&hop.interface_index) && !encapsulates(&hop.attributes))
-        }
+        RouteAttribute::MultiPath(hops) => hops
+            .iter()
+            .all(|hop| uplinks.contains(&hop.interface_index) && !encapsulates(&hop.attributes)),
         _ => false,
     });
     let is_direct = matches!(route.header.scope, RouteScope::Link | RouteScope::Host);
@@ -96,9 +111,15 @@ fn root_only_rule(port: u16) -> RuleMessage {
         RuleAttribute::Priority(PRIORITY),
         // In a routing rule, the input interface `lo` matches locally generated packets.
         RuleAttribute::Iifname(interface_names::LOOPBACK.to_owned()),
-        RuleAttribute::UidRange(RuleUidRange { start: 1, end: u32::MAX - 1 }),
+        RuleAttribute::UidRange(RuleUidRange {
+            start: 1,
+            end: u32::MAX - 1,
+        }),
         RuleAttribute::IpProtocol(IpProtocol::Udp),
-        RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+        RuleAttribute::DestinationPortRange(RulePortRange {
+            start: port,
+            end: port,
+        }),
     ];
     rule
 }
@@ -111,6 +132,9 @@ fn port_of(rule: &RuleMessage) -> Option<u16> {
         _ => None,
     })?;
     let made = root_only_rule(port);
-    let same = made.attributes.iter().all(|attribute| rule.attributes.contains(attribute));
+    let same = made
+        .attributes
+        .iter()
+        .all(|attribute| rule.attributes.contains(attribute));
     (same && rule.header.action == made.header.action).then_some(port)
 }

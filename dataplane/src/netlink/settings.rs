@@ -29,12 +29,17 @@ impl SettingChanges {
         let subscribe = || -> io::Result<OwnedFd> {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
             socket.bind(&SocketAddr::new(0, 0))?;
-            GROUPS.into_iter().try_for_each(|group| socket.add_membership(group as u32))?;
+            GROUPS
+                .into_iter()
+                .try_for_each(|group| socket.add_membership(group as u32))?;
             socket.set_non_blocking(true)?;
             socket.as_fd().try_clone_to_owned()
         };
         let socket = netns.run(subscribe)?.and_then(watch_socket);
-        socket.map(Self).map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })
+        socket.map(Self).map_err(|source| NetlinkError::Socket {
+            netns: netns.name().to_owned(),
+            source,
+        })
     }
 
     /// Waits for a change, and discards all queued notifications. Fails if the socket cannot be read.

@@ -115,7 +115,9 @@ impl Checker<'_> {
                 status
             }
             Err(error) => PathStatus {
-                faults: vec![PathFault::Unsent { reason: error.to_string() }],
+                faults: vec![PathFault::Unsent {
+                    reason: error.to_string(),
+                }],
                 ..PathStatus::default()
             },
         };
@@ -125,7 +127,11 @@ impl Checker<'_> {
     /// Tests whether frames sent with `XDP_TX` are delivered between this node and `peer`. Returns `None` if the test
     /// is inconclusive because the peer does not respond to ordinary probes either.
     pub async fn xdp_sends(self, peer: Ipv4Addr) -> io::Result<Option<bool>> {
-        if self.open(peer, Transport::Plain)?.exchange(&[&XDP_TEST_REQUEST], &XDP_TEST_REPLY).await?.is_some()
+        if self
+            .open(peer, Transport::Plain)?
+            .exchange(&[&XDP_TEST_REQUEST], &XDP_TEST_REPLY)
+            .await?
+            .is_some()
         {
             return Ok(Some(true));
         }
@@ -139,8 +145,10 @@ impl Checker<'_> {
 
     async fn check_tunnel(self, peer: Ipv4Addr) -> io::Result<PathStatus> {
         let (echo, begun) = (self.open(peer, Transport::Tunnel)?, Instant::now());
-        let closed =
-            PathStatus { faults: vec![PathFault::Tunnel { port: self.port }], ..PathStatus::default() };
+        let closed = PathStatus {
+            faults: vec![PathFault::Tunnel { port: self.port }],
+            ..PathStatus::default()
+        };
         if echo.largest(&[MIN_PATH_MTU]).await?.is_none() {
             return Ok(closed);
         }
@@ -151,16 +159,29 @@ impl Checker<'_> {
         match self.open(peer, Transport::Tunnel)?.lost().await? {
             SAMPLE => return Ok(closed),
             lost if lost > SAMPLE / 10 => {
-                return Ok(PathStatus { round_trip, faults: vec![PathFault::Loss], ..PathStatus::default() });
+                return Ok(PathStatus {
+                    round_trip,
+                    faults: vec![PathFault::Loss],
+                    ..PathStatus::default()
+                });
             }
             _ => {}
         }
-        let has_good_checksums =
-            self.open(peer, Transport::TunnelWithChecksum)?.largest(&[mtu]).await?.is_some();
+        let has_good_checksums = self
+            .open(peer, Transport::TunnelWithChecksum)?
+            .largest(&[mtu])
+            .await?
+            .is_some();
         // Distinguish corrupted checksums from an outage. If the peer did not echo the test datagram that had a UDP
         // checksum, send another datagram without a checksum. If the peer does not echo that datagram either, report
         // the peer as unreachable.
-        if !has_good_checksums && self.open(peer, Transport::Tunnel)?.largest(&[mtu]).await?.is_none() {
+        if !has_good_checksums
+            && self
+                .open(peer, Transport::Tunnel)?
+                .largest(&[mtu])
+                .await?
+                .is_none()
+        {
             return Ok(closed);
         }
         Ok(PathStatus {
@@ -172,8 +193,10 @@ impl Checker<'_> {
     }
 
     fn open(self, peer: Ipv4Addr, transport: Transport) -> io::Result<Echo> {
-        let socket =
-            self.netns.run(|| std::net::UdpSocket::bind((self.address, 0))).map_err(io::Error::other)??;
+        let socket = self
+            .netns
+            .run(|| std::net::UdpSocket::bind((self.address, 0)))
+            .map_err(io::Error::other)??;
         if transport != Transport::Plain {
             socket2::SockRef::from(&socket).set_mark(CHECK_MARK)?;
         }
@@ -183,7 +206,11 @@ impl Checker<'_> {
         // Ignore the kernel's cached path MTU, which spoofed ICMP messages can lower.
         set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT)?;
         socket.set_nonblocking(true)?;
-        Ok(Echo { socket: UdpSocket::from_std(socket)?, peer, token: rand::random() })
+        Ok(Echo {
+            socket: UdpSocket::from_std(socket)?,
+            peer,
+            token: rand::random(),
+        })
     }
 }
 
@@ -203,11 +230,18 @@ impl Echo {
             let step = (high - low).div_ceil(SIZES_PER_ROUND);
             let sizes: Vec<u16> = (low + 1..=high).rev().step_by(step.into()).collect();
             low = low.max(self.largest(&sizes).await?.unwrap_or(low));
-            high = sizes.iter().rfind(|size| **size > low).map_or(low, |lost| lost - 1);
+            high = sizes
+                .iter()
+                .rfind(|size| **size > low)
+                .map_or(low, |lost| lost - 1);
         }
         // Probe the maximum packet size, `limit`, once more if the MTU search found a smaller value. The earlier probes
         // of that size may have been lost in a brief outage.
-        Ok(if low < limit { self.largest(&[limit]).await?.unwrap_or(low) } else { low })
+        Ok(if low < limit {
+            self.largest(&[limit]).await?.unwrap_or(low)
+        } else {
+            low
+        })
     }
 
     /// Sends `SAMPLE` datagrams and returns the number that were not echoed.
@@ -227,10 +261,21 @@ impl Echo {
     /// Sends the peer a packet of each size in `sizes`, and returns the largest size that the peer echoes. `sizes` must
     /// be in descending order.
     async fn largest(&self, sizes: &[u16]) -> io::Result<Option<u16>> {
-        let pattern: Vec<u8> = self.token.into_iter().cycle().take((sizes[0] - HEADERS).into()).collect();
-        let datagrams: Vec<_> = sizes.iter().map(|size| &pattern[..(size - HEADERS).into()]).collect();
+        let pattern: Vec<u8> = self
+            .token
+            .into_iter()
+            .cycle()
+            .take((sizes[0] - HEADERS).into())
+            .collect();
+        let datagrams: Vec<_> = sizes
+            .iter()
+            .map(|size| &pattern[..(size - HEADERS).into()])
+            .collect();
         let longest = self.exchange(&datagrams, &pattern).await?;
-        Ok(sizes.iter().copied().find(|size| Some(usize::from(size - HEADERS)) == longest))
+        Ok(sizes
+            .iter()
+            .copied()
+            .find(|size| Some(usize::from(size - HEADERS)) == longest))
     }
 
     /// Sends `datagrams` to the peer, which echoes them. Makes up to `TRIES` attempts, and stops as soon as an echo

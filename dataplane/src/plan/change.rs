@@ -40,11 +40,17 @@ impl Change {
     ) -> Option<Self> {
         let base_is_unchanged = old.node == new.node
             && old.peers.is_subset(&new.peers)
-            && old.networks.iter().all(|(vni, network)| new.networks.get(vni) == Some(network));
+            && old
+                .networks
+                .iter()
+                .all(|(vni, network)| new.networks.get(vni) == Some(network));
         if !base_is_unchanged || has_too_many_kept_addresses(old) || has_too_many_kept_addresses(new) {
             return None;
         }
-        let mut touched = Touched { endpoints: changed_endpoints(old, new)?, services: BTreeSet::new() };
+        let mut touched = Touched {
+            endpoints: changed_endpoints(old, new)?,
+            services: BTreeSet::new(),
+        };
         touched.endpoints.extend(local);
         touched.add_changed(&old.vips, &new.vips);
         touched.add_changed(&old.published, &new.published);
@@ -55,7 +61,10 @@ impl Change {
             touched.add_related(&new.published);
             touched.add_related(&new.kept_addresses);
             if known == (touched.services.len(), touched.endpoints.len()) {
-                return Some(Self { before: touched.part_of(old), after: touched.part_of(new) });
+                return Some(Self {
+                    before: touched.part_of(old),
+                    after: touched.part_of(new),
+                });
             }
         }
     }
@@ -67,8 +76,13 @@ impl Change {
         let has_frontend =
             |key| observed.frontends.contains_key(&key) && !replaced.frontends.contains_key(&key);
         let is_taken = |vni, address| matches!(address, IpAddr::V4(at) if has_entry(MapKey::Endpoint(vni, at)) || has_frontend(FrontendKey::Vip(vni, at)));
-        let IpAddr::V4(node) = self.after.node.number() else { return true };
-        self.after.endpoints.values().any(|it| is_taken(it.vni, it.address))
+        let IpAddr::V4(node) = self.after.node.number() else {
+            return true;
+        };
+        self.after
+            .endpoints
+            .values()
+            .any(|it| is_taken(it.vni, it.address))
             || self.after.vips.iter().any(|it| is_taken(it.vni, it.address))
             || self
                 .after
@@ -93,11 +107,15 @@ fn pick<'a, K: Ord + Copy + 'a, V: Clone>(
     all: &BTreeMap<K, V>,
     keys: impl Iterator<Item = &'a K>,
 ) -> BTreeMap<K, V> {
-    keys.filter_map(|key| Some((*key, all.get(key)?.clone()))).collect()
+    keys.filter_map(|key| Some((*key, all.get(key)?.clone())))
+        .collect()
 }
 
 fn has_too_many_kept_addresses(state: &DesiredState) -> bool {
-    let kept = state.kept_addresses.iter().map(|kept| kept.given_up.len() + kept.members.len());
+    let kept = state
+        .kept_addresses
+        .iter()
+        .map(|kept| kept.given_up.len() + kept.members.len());
     kept.sum::<usize>() > KEPT_ADDRESSES_LEN as usize
 }
 
@@ -142,7 +160,11 @@ impl ServiceEntry for KeptAddresses {
     }
 
     fn endpoints(&self) -> impl Iterator<Item = &BTreeSet<EndpointId>> {
-        let backends = if let KeptFor::Backends(backends) = &self.leads_to { Some(backends) } else { None };
+        let backends = if let KeptFor::Backends(backends) = &self.leads_to {
+            Some(backends)
+        } else {
+            None
+        };
         backends.into_iter()
     }
 }
@@ -163,7 +185,12 @@ impl<'a> Touched<'a> {
     fn add_changed<T: ServiceEntry>(&mut self, old: &'a [T], new: &'a [T]) {
         let head = old.iter().zip(new).take_while(|(old, new)| old == new).count();
         let (old, new) = (&old[head..], &new[head..]);
-        let tail = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+        let tail = old
+            .iter()
+            .rev()
+            .zip(new.iter().rev())
+            .take_while(|(old, new)| old == new)
+            .count();
         let mut services = BTreeMap::<&str, [Vec<&T>; 2]>::new();
         for (side, entries) in [old, new].into_iter().enumerate() {
             for entry in &entries[..entries.len() - tail] {
@@ -189,7 +216,9 @@ impl<'a> Touched<'a> {
     }
 
     fn has_any(&self, ids: &BTreeSet<EndpointId>) -> bool {
-        let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return false };
+        let (Some(first), Some(last)) = (ids.first(), ids.last()) else {
+            return false;
+        };
         self.endpoints.range(first..=last).next().is_some() && !self.endpoints.is_disjoint(ids)
     }
 
@@ -215,6 +244,9 @@ impl<'a> Touched<'a> {
     }
 
     fn entries<T: ServiceEntry>(&self, all: &[T]) -> Vec<T> {
-        all.iter().filter(|entry| self.services.contains(entry.service())).cloned().collect()
+        all.iter()
+            .filter(|entry| self.services.contains(entry.service()))
+            .cloned()
+            .collect()
     }
 }

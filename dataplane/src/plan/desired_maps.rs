@@ -7,9 +7,9 @@ use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::balancing::{ENCRYPTED_ONLY, LOOPBACK_ONLY};
 use mesh_abi::net::{
-    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HAS_IPV6, HOST_TUNNELS, NodeAddress,
-    NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SHARED, TRANSLATED,
-    TaskInterface, UNPROVEN, XDP_TESTED,
+    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HAS_IPV6, HOST_TUNNELS,
+    MAY_USE_METADATA, NodeAddress, NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT,
+    REPLY_DIRECT, SHARED, TRANSLATED, TaskInterface, UNPROVEN, XDP_TESTED,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -76,7 +76,10 @@ impl Uplink {
     /// Returns the source address for egress traffic on this uplink. This is `data_path_addr` if the uplink has that
     /// address, and otherwise the uplink's lowest address.
     fn source(&self, data_path_addr: Ipv4Addr) -> Option<Ipv4Addr> {
-        self.addresses.get(&data_path_addr).or_else(|| self.addresses.first()).copied()
+        self.addresses
+            .get(&data_path_addr)
+            .or_else(|| self.addresses.first())
+            .copied()
     }
 }
 
@@ -107,7 +110,9 @@ impl HostInterfaces {
 
     /// Returns the uplink that has `address`.
     pub fn uplink_of(&self, address: Ipv4Addr) -> Option<&Uplink> {
-        self.uplinks.values().find(|uplink| uplink.addresses.contains(&address))
+        self.uplinks
+            .values()
+            .find(|uplink| uplink.addresses.contains(&address))
     }
 }
 
@@ -124,7 +129,10 @@ impl DesiredMaps {
             .iter()
             .flat_map(|port| {
                 let service = services.number(&port.service);
-                port.backends.iter().chain(&port.inactive).map(move |id| (*id, service))
+                port.backends
+                    .iter()
+                    .chain(&port.inactive)
+                    .map(move |id| (*id, service))
             })
             .collect();
         let of_vips = state.vips.iter().flat_map(|vip| &vip.backends);
@@ -139,29 +147,49 @@ impl DesiredMaps {
                     0
                 }
                 | if endpoint.encrypted { ENCRYPTED } else { 0 }
-                | publishing.get(id).map_or(0, |service| Endpoint::publishes(*service));
+                | publishing
+                    .get(id)
+                    .map_or(0, |service| Endpoint::publishes(*service));
             maps.endpoint(state, interfaces, services, (*id, flags), endpoint);
         }
         maps.entries.extend(kept_addresses::entries(state, services));
         for (key, service, backends) in kept_addresses::frontends(state, services) {
-            maps.frontends.insert(key, maps.frontend(state, backends, service, Balancing::default()));
+            maps.frontends
+                .insert(key, maps.frontend(state, backends, service, Balancing::default()));
         }
         for vip in &state.vips {
-            let IpAddr::V4(address) = vip.address else { continue };
+            let IpAddr::V4(address) = vip.address else {
+                continue;
+            };
             let mut frontend =
                 maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
-            frontend.flags |= if vip.proxied.is_some() { balancing::PROXIED } else { 0 };
+            frontend.flags |= if vip.proxied.is_some() {
+                balancing::PROXIED
+            } else {
+                0
+            };
             if let Some(hold) = &vip.hold {
                 frontend.hold_until = hold.until;
                 frontend.policy = hold.policy.as_ref().map_or(0, |policy| policy.id);
             }
-            maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
+            maps.frontends
+                .insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
-        let IpAddr::V4(address) = state.node.number() else { return maps };
+        let IpAddr::V4(address) = state.node.number() else {
+            return maps;
+        };
         for port in &state.published {
-            let frontend =
-                maps.frontend(state, &port.backends, services.number(&port.service), port.balancing);
-            let tasks = port.backends.iter().chain(&port.inactive).filter_map(|id| state.endpoints.get(id));
+            let frontend = maps.frontend(
+                state,
+                &port.backends,
+                services.number(&port.service),
+                port.balancing,
+            );
+            let tasks = port
+                .backends
+                .iter()
+                .chain(&port.inactive)
+                .filter_map(|id| state.endpoints.get(id));
             let is_encrypted = tasks.map(|task| task.encrypted).min() == Some(true);
             let flags = frontend.flags
                 | if is_encrypted { ENCRYPTED_ONLY } else { 0 }
@@ -174,8 +202,10 @@ impl DesiredMaps {
                 hold_until: port.hold_until.unwrap_or(0),
                 ..frontend
             };
-            maps.frontends
-                .insert(FrontendKey::Published(address, port.published.get(), port.protocol), frontend);
+            maps.frontends.insert(
+                FrontendKey::Published(address, port.published.get(), port.protocol),
+                frontend,
+            );
         }
 
         maps
@@ -194,16 +224,31 @@ impl DesiredMaps {
             dns_ifindex: interfaces.index(interface_names::DNS),
             uplink_ifindex: uplink.map_or(0, |uplink| uplink.ifindex),
             tunnel_mtu: uplink.map_or(0, |uplink| overlay_mtu(uplink.mtu)).into(),
-            flags: if state.node.ingress_reply == IngressReply::Direct { REPLY_DIRECT } else { 0 }
-                | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 }
+            flags: if state.node.ingress_reply == IngressReply::Direct {
+                REPLY_DIRECT
+            } else {
+                0
+            } | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 }
                 | if uplink.is_some_and(|it| interfaces.xdp_tested == Some(it.ifindex)) {
                     XDP_TESTED
                 } else {
                     0
                 }
-                | if state.node.block_metadata { BLOCK_METADATA } else { 0 }
-                | if state.node.encryption >= Encryption::Sent { ENCRYPTED } else { 0 }
-                | if state.node.encryption == Encryption::Required { REFUSE_PLAINTEXT } else { 0 },
+                | if state.node.block_metadata {
+                    BLOCK_METADATA
+                } else {
+                    0
+                }
+                | if state.node.encryption >= Encryption::Sent {
+                    ENCRYPTED
+                } else {
+                    0
+                }
+                | if state.node.encryption == Encryption::Required {
+                    REFUSE_PLAINTEXT
+                } else {
+                    0
+                },
             data_path_port: Be16::new(state.node.data_path_port),
             reserved: 0,
             ipv6: state.node.ipv6_settings(),
@@ -211,17 +256,21 @@ impl DesiredMaps {
         self.entries.insert(MapKey::Config, MapValue::Config(config));
         let device = interfaces.index(interface_names::ENCRYPTION);
         if device != 0 && state.node.encryption != Encryption::Unused {
-            self.entries.insert(MapKey::EncryptionDevice, MapValue::EncryptionDevice(device));
+            self.entries
+                .insert(MapKey::EncryptionDevice, MapValue::EncryptionDevice(device));
         }
         let host = interfaces.index(interface_names::HOST);
-        self.entries.extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
+        self.entries
+            .extend((host != 0).then_some((MapKey::HostDevice, MapValue::HostDevice(host))));
         self.entries.extend(guarded_ports::entries(state));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
                 let on_link = number == data_path_addr
                     && uplink.is_some_and(|uplink| uplink.subnets.iter().any(|net| net.contains(peer)));
-                let tunnel_mtu =
-                    interfaces.tunnel_mtus.get(peer).map_or(0, |mtu| config.tunnel_mtu.min(*mtu));
+                let tunnel_mtu = interfaces
+                    .tunnel_mtus
+                    .get(peer)
+                    .map_or(0, |mtu| config.tunnel_mtu.min(*mtu));
                 let is_unproven = state.unproven_peers.contains(&IpAddr::V4(*peer));
                 let flags = if on_link { 0 } else { OFF_LINK } | if is_unproven { UNPROVEN } else { 0 };
                 let entry = Peer { tunnel_mtu, flags };
@@ -229,27 +278,49 @@ impl DesiredMaps {
             }
         }
         if number != data_path_addr {
-            let entry = NodeAddress { ifindex: config.uplink_ifindex, ..NodeAddress::default() };
-            self.entries.insert(MapKey::NodeAddress(number), MapValue::NodeAddress(entry));
+            let entry = NodeAddress {
+                ifindex: config.uplink_ifindex,
+                ..NodeAddress::default()
+            };
+            self.entries
+                .insert(MapKey::NodeAddress(number), MapValue::NodeAddress(entry));
         }
         for uplink in interfaces.uplinks.values() {
             if let Some(source) = uplink.source(data_path_addr) {
-                self.entries.insert(MapKey::EgressSource(uplink.ifindex), MapValue::EgressSource(source));
+                self.entries.insert(
+                    MapKey::EgressSource(uplink.ifindex),
+                    MapValue::EgressSource(source),
+                );
             }
             let routed = interfaces.routed_addresses.iter().filter_map(|(address, index)| {
                 (*index == uplink.ifindex && interfaces.uplink_of(*address).is_none()).then_some(address)
             });
-            if let Some(source) = uplink.ipv6_addresses.first().filter(|_| state.node.ipv6.is_some()) {
-                self.entries.insert(MapKey::EgressSource6(uplink.ifindex), MapValue::EgressSource6(*source));
+            if let Some(source) = uplink
+                .ipv6_addresses
+                .first()
+                .filter(|_| state.node.ipv6.is_some())
+            {
+                self.entries.insert(
+                    MapKey::EgressSource6(uplink.ifindex),
+                    MapValue::EgressSource6(*source),
+                );
             }
-            let handles = uplink.ipv6_addresses.iter().filter_map(|it| state.node.short_form((*it).into()));
+            let handles = uplink
+                .ipv6_addresses
+                .iter()
+                .filter_map(|it| state.node.short_form((*it).into()));
             for address in uplink.addresses.iter().chain(routed).copied().chain(handles) {
                 // Any address but the data path address can be a floating address. Behind NAT, even that address can
                 // be the number of a node at another site.
                 let is_shared = address != data_path_addr || state.peers.contains(&address.into());
                 let flags = if is_shared { SHARED } else { 0 };
-                let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, flags };
-                self.entries.insert(MapKey::NodeAddress(address), MapValue::NodeAddress(entry));
+                let entry = NodeAddress {
+                    ifindex: uplink.ifindex,
+                    mac: uplink.mac,
+                    flags,
+                };
+                self.entries
+                    .insert(MapKey::NodeAddress(address), MapValue::NodeAddress(entry));
             }
         }
     }
@@ -262,9 +333,14 @@ impl DesiredMaps {
         (id, flags): (EndpointId, u32),
         endpoint: &desired::Endpoint,
     ) {
-        let IpAddr::V4(address) = endpoint.address else { return };
-        let service =
-            endpoint.service.as_deref().map(|name| peer_key(&service_key(name))).unwrap_or_default();
+        let IpAddr::V4(address) = endpoint.address else {
+            return;
+        };
+        let service = endpoint
+            .service
+            .as_deref()
+            .map(|name| peer_key(&service_key(name)))
+            .unwrap_or_default();
         let mut entry = Endpoint {
             id,
             vni: endpoint.vni,
@@ -278,21 +354,31 @@ impl DesiredMaps {
             Location::Remote(IpAddr::V4(node)) => entry.node = (*node).into(),
             Location::Remote(IpAddr::V6(_)) => return,
             Location::Local(local) => {
-                let Some(network) = state.networks.get(&endpoint.vni) else { return };
+                let Some(network) = state.networks.get(&endpoint.vni) else {
+                    return;
+                };
                 entry.ifindex = interfaces.index(&interface_names::host_side(id));
                 if entry.ifindex == 0 {
                     return;
                 }
                 entry.policy = local.policy.as_ref().map_or(0, |policy| policy.id);
-                entry.flags |=
-                    state.ipv6_address(id).filter(|_| !interfaces.lacks_ipv6).map_or(0, |_| HAS_IPV6)
-                        | if local.is_translated && state.node.ipv6.is_some() { TRANSLATED } else { 0 };
+                entry.flags |= state
+                    .ipv6_address(id)
+                    .filter(|_| !interfaces.lacks_ipv6)
+                    .map_or(0, |_| HAS_IPV6)
+                    | if local.is_translated && state.node.ipv6.is_some() {
+                        TRANSLATED
+                    } else {
+                        0
+                    };
                 let service = endpoint.service.as_ref().map_or(0, |name| services.number(name));
                 self.task_interface(&entry, service, local, network);
             }
         }
-        self.entries.insert(MapKey::Endpoint(endpoint.vni, address), MapValue::Endpoint(entry));
-        self.entries.insert(MapKey::EndpointById(id), MapValue::Endpoint(entry));
+        self.entries
+            .insert(MapKey::Endpoint(endpoint.vni, address), MapValue::Endpoint(entry));
+        self.entries
+            .insert(MapKey::EndpointById(id), MapValue::Endpoint(entry));
     }
 
     fn task_interface(
@@ -302,8 +388,12 @@ impl DesiredMaps {
         local: &LocalEndpoint,
         network: &Network,
     ) {
-        let IpAddr::V4(gateway) = network.gateway else { return };
-        let IpAddr::V4(mask) = network.subnet.netmask() else { return };
+        let IpAddr::V4(gateway) = network.gateway else {
+            return;
+        };
+        let IpAddr::V4(mask) = network.subnet.netmask() else {
+            return;
+        };
         let interface = TaskInterface {
             vni: endpoint.vni,
             address: endpoint.address,
@@ -312,15 +402,28 @@ impl DesiredMaps {
             dns_client: local.dns_client.map_or(Be32::ZERO, Be32::from),
             endpoint: endpoint.id,
             mtu: network.mtu.into(),
-            flags: if network.internal { 0 } else { EGRESS } | endpoint.flags & (ENCRYPTED | TRANSLATED),
+            flags: if network.internal { 0 } else { EGRESS }
+                | if local.may_use_metadata {
+                    MAY_USE_METADATA
+                } else {
+                    0
+                }
+                | endpoint.flags & (ENCRYPTED | TRANSLATED),
             policy: endpoint.policy,
             service,
             reserved: 0,
         };
-        self.entries.insert(MapKey::TaskInterface(endpoint.ifindex), MapValue::TaskInterface(interface));
+        self.entries.insert(
+            MapKey::TaskInterface(endpoint.ifindex),
+            MapValue::TaskInterface(interface),
+        );
         if let Some(client) = local.dns_client {
-            let client_entry = DnsClient { ifindex: endpoint.ifindex, address: endpoint.address };
-            self.entries.insert(MapKey::DnsClient(client), MapValue::DnsClient(client_entry));
+            let client_entry = DnsClient {
+                ifindex: endpoint.ifindex,
+                address: endpoint.address,
+            };
+            self.entries
+                .insert(MapKey::DnsClient(client), MapValue::DnsClient(client_entry));
         }
     }
 
@@ -363,13 +466,20 @@ fn flags(Balancing { method, affinity }: Balancing) -> u16 {
 /// connection's backend. Nodes without an active backend come last, because they may be unreachable and would stall the
 /// search.
 fn owners(state: &DesiredState, port: &PublishedPort) -> Vec<EndpointId> {
-    let tasks = port.inactive.iter().chain(&port.backends).filter(|_| port.protocol == Protocol::Tcp);
+    let tasks = port
+        .inactive
+        .iter()
+        .chain(&port.backends)
+        .filter(|_| port.protocol == Protocol::Tcp);
     let by_node = tasks.filter_map(|id| match state.endpoints.get(id)?.location {
         Location::Remote(node) => Some((node, *id)),
         Location::Local(_) => None,
     });
-    let mut owners: Vec<_> =
-        by_node.collect::<BTreeMap<_, _>>().into_values().take(u16::MAX.into()).collect();
+    let mut owners: Vec<_> = by_node
+        .collect::<BTreeMap<_, _>>()
+        .into_values()
+        .take(u16::MAX.into())
+        .collect();
     owners.sort_by_key(|id| !port.backends.contains(id));
     owners
 }

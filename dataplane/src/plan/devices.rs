@@ -11,7 +11,7 @@ use mesh_abi::program;
 
 use super::desired_maps::HostInterfaces;
 use crate::desired::{
-    DesiredState, Encryption, Endpoint, EndpointId, LocalEndpoint, Location, PROXY_ENDPOINT,
+    DesiredState, Encryption, Endpoint, EndpointId, LocalEndpoint, Location, PROXY_ENDPOINT, Replies,
 };
 use crate::interface_names;
 use crate::netlink::Mac;
@@ -108,7 +108,10 @@ pub struct Attachment {
 
 impl Attachment {
     fn new(hook: Hook, interface: &str) -> Self {
-        Self { hook, interface: interface.to_owned() }
+        Self {
+            hook,
+            interface: interface.to_owned(),
+        }
     }
 }
 
@@ -140,6 +143,8 @@ pub struct EndpointDevice {
     /// Gateway of the default route, if that route uses this interface. In the observed state, this is also `None` if
     /// the interface lacks strict reverse path filtering, so that the interface is reconfigured.
     pub gateway: Option<IpAddr>,
+    /// The only packets that use the default route through `gateway`, or `None` if all do.
+    pub replies: Option<Replies>,
     /// Whether the routes to the DNS server use this interface.
     pub dns_route: bool,
     /// Whether both ends of the veth pair are up.
@@ -182,8 +187,17 @@ impl DeviceState {
             Attachment::new(Hook::LoopbackIngress, interface_names::HOST_PEER),
             Attachment::new(Hook::DnsReply, interface_names::DNS),
         ]);
-        for name in state.node.uplinks.iter().filter(|name| *name != interface_names::LOOPBACK) {
-            let hooks: &[Hook] = if interfaces.uplinks.get(name).is_some_and(|uplink| uplink.is_raw_ip) {
+        for name in state
+            .node
+            .uplinks
+            .iter()
+            .filter(|name| *name != interface_names::LOOPBACK)
+        {
+            let hooks: &[Hook] = if interfaces
+                .uplinks
+                .get(name)
+                .is_some_and(|uplink| uplink.is_raw_ip)
+            {
                 &[Hook::IpUplinkIngress, Hook::UplinkIngress, Hook::IpUplinkEgress]
             } else {
                 &[Hook::UplinkIngress, Hook::UplinkEgress]
@@ -197,14 +211,28 @@ impl DeviceState {
             .collect();
         for id in endpoints.keys() {
             let name = interface_names::host_side(*id);
-            let egress = if *id == PROXY_ENDPOINT { Hook::ProxyEgress } else { Hook::TaskEgress };
+            let egress = if *id == PROXY_ENDPOINT {
+                Hook::ProxyEgress
+            } else {
+                Hook::TaskEgress
+            };
             attached.extend([egress, Hook::TaskIngress].map(|hook| Attachment::new(hook, &name)));
         }
-        let overlay = Some(OverlayDevice { port: state.node.data_path_port, mtu: OVERLAY_MTU });
+        let overlay = Some(OverlayDevice {
+            port: state.node.data_path_port,
+            mtu: OVERLAY_MTU,
+        });
         let encryption = state.node.encryption != Encryption::Unused;
         attached
             .extend(encryption.then(|| Attachment::new(Hook::OverlayIngress, interface_names::ENCRYPTION)));
-        Self { overlay, dns: true, host: true, encryption, endpoints, attached }
+        Self {
+            overlay,
+            dns: true,
+            host: true,
+            encryption,
+            endpoints,
+            attached,
+        }
     }
 
     /// Updates this state to reflect a completed operation. Deleting or recreating an interface also removes its
@@ -230,11 +258,18 @@ impl DeviceState {
             }
             DeviceOperation::AddEndpoint(id, device) => {
                 self.forget_programs(&interface_names::host_side(*id));
-                self.endpoints.insert(*id, EndpointDevice { up: false, ..device.clone() });
+                self.endpoints.insert(
+                    *id,
+                    EndpointDevice {
+                        up: false,
+                        ..device.clone()
+                    },
+                );
             }
             DeviceOperation::ConfigureEndpoint(id, device) => {
                 let up = self.endpoints.get(id).is_some_and(|existing| existing.up);
-                self.endpoints.insert(*id, EndpointDevice { up, ..device.clone() });
+                self.endpoints
+                    .insert(*id, EndpointDevice { up, ..device.clone() });
             }
             DeviceOperation::Attach(at) => {
                 self.attached.insert(at.clone());
@@ -270,7 +305,14 @@ impl DeviceState {
 }
 
 fn endpoint_device(state: &DesiredState, id: EndpointId, endpoint: &Endpoint) -> Option<EndpointDevice> {
-    let Location::Local(LocalEndpoint { netns, ifname, default_route, dns_client, .. }) = &endpoint.location
+    let Location::Local(LocalEndpoint {
+        netns,
+        ifname,
+        default_route,
+        replies,
+        dns_client,
+        ..
+    }) = &endpoint.location
     else {
         return None;
     };
@@ -282,7 +324,8 @@ fn endpoint_device(state: &DesiredState, id: EndpointId, endpoint: &Endpoint) ->
         address: IpNet::new(endpoint.address, network.subnet.prefix_len()).ok(),
         ipv6_address: state.ipv6_address(id),
         mtu: network.mtu,
-        gateway: (*default_route && !network.internal).then_some(network.gateway),
+        gateway: ((*default_route || replies.is_some()) && !network.internal).then_some(network.gateway),
+        replies: *replies,
         dns_route: dns_client.is_some(),
         up: true,
     })

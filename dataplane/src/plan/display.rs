@@ -61,10 +61,18 @@ impl fmt::Display for MapValue {
                 interface.mask,
                 interface.dns_client,
                 interface.mtu,
-                if interface.flags & EGRESS == 0 { " internal" } else { "" }
+                if interface.flags & EGRESS == 0 {
+                    " internal"
+                } else {
+                    ""
+                }
             ),
             Self::KeptAddress(kept) => {
-                let state = if kept.flags & GIVEN_UP == 0 { "member of" } else { "given up to" };
+                let state = if kept.flags & GIVEN_UP == 0 {
+                    "member of"
+                } else {
+                    "given up to"
+                };
                 write!(f, "{state} vip {}/{:?}", kept.frontend.vni, kept.frontend.address)
             }
             Self::Endpoint(at) => {
@@ -109,7 +117,11 @@ impl fmt::Display for MapOperation {
                     entry.slice_len(),
                     entry.round_robin
                 )?;
-                write!(f, " generation {} backends {:?}", entry.generation, frontend.backends)?;
+                write!(
+                    f,
+                    " generation {} backends {:?}",
+                    entry.generation, frontend.backends
+                )?;
                 if !frontend.owners.is_empty() {
                     write!(f, " owners {:?}", frontend.owners)?;
                 }
@@ -178,8 +190,20 @@ impl fmt::Display for EndpointDevice {
         }
         write!(f, " mtu {}", self.mtu)?;
         if let Some(gateway) = self.gateway {
-            write!(f, " default via {gateway}")?;
+            write!(
+                f,
+                " {} via {gateway}",
+                if self.replies.is_some() {
+                    "replies"
+                } else {
+                    "default"
+                }
+            )?;
         }
-        if self.dns_route { f.write_str(" dns") } else { Ok(()) }
+        if self.dns_route {
+            f.write_str(" dns")
+        } else {
+            Ok(())
+        }
     }
 }

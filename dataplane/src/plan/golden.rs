@@ -55,9 +55,14 @@ impl Model {
         for operation in prepare_devices(&self.devices, to) {
             self.change_device(&operation, &mut steps);
         }
-        let operations =
-            update_maps(&self.maps, &self.maps, &wanted(&self.interfaces), &mut self.slices, self.now)
-                .unwrap();
+        let operations = update_maps(
+            &self.maps,
+            &self.maps,
+            &wanted(&self.interfaces),
+            &mut self.slices,
+            self.now,
+        )
+        .unwrap();
         for operation in operations {
             self.maps.update(&operation);
             steps.push(operation.to_string());
@@ -70,7 +75,13 @@ impl Model {
         assert_eq!(prepare_devices(&self.devices, to), []);
         assert_eq!(finish_devices(&self.devices, to), []);
         assert_eq!(
-            update_maps(&self.maps, &self.maps, &wanted(&self.interfaces), &mut self.slices, self.now),
+            update_maps(
+                &self.maps,
+                &self.maps,
+                &wanted(&self.interfaces),
+                &mut self.slices,
+                self.now
+            ),
             Ok(vec![])
         );
         steps
@@ -87,7 +98,10 @@ impl Model {
     fn leave(&mut self) -> Vec<String> {
         let steps = self.change(&DeviceState::default(), |_| DesiredMaps::default());
         assert_eq!(self.maps, MapState::default());
-        assert_eq!(self.slices.allocate(1 << 20, self.now).map(|slice| slice.len), Ok(1 << 20));
+        assert_eq!(
+            self.slices.allocate(1 << 20, self.now).map(|slice| slice.len),
+            Ok(1 << 20)
+        );
         steps
     }
 
@@ -124,8 +138,9 @@ fn example() -> DesiredState {
 /// Compares `sections`, each a title and a list of steps, with the golden file `file`. Set `MESH_BLESS=1` to update the
 /// file.
 fn golden(file: &str, sections: &[(&str, Vec<String>)]) {
-    let chapters =
-        sections.iter().flat_map(|(title, steps)| [format!("# {title}")].into_iter().chain(steps.clone()));
+    let chapters = sections
+        .iter()
+        .flat_map(|(title, steps)| [format!("# {title}")].into_iter().chain(steps.clone()));
     let text = chapters.map(|line| line + "\n").collect::<String>();
     let path = format!("{}/src/plan/golden/{file}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("MESH_BLESS").is_some() {
@@ -139,8 +154,10 @@ fn golden(file: &str, sections: &[(&str, Vec<String>)]) {
 fn service_lifecycle_plans_match_golden_file() {
     let mut model = Model::new();
     let first = example();
-    let mut sections =
-        vec![("create", model.apply(&first)), ("apply the same state again", model.apply(&first))];
+    let mut sections = vec![
+        ("create", model.apply(&first)),
+        ("apply the same state again", model.apply(&first)),
+    ];
 
     let mut second = first.clone();
     second.networks.get_mut(&4097).unwrap().mtu = 1400;
@@ -185,7 +202,13 @@ fn one_map_entry_is_added_when_uplink_gets_new_address() {
     let uplink = model.interfaces.uplinks.get_mut("eth0").unwrap();
     uplink.addresses.insert(Ipv4Addr::new(192, 0, 2, 99));
     let mut sections = vec![("add an uplink address", model.apply(&wanted))];
-    model.interfaces.uplinks.get_mut("eth0").unwrap().addresses.remove(&Ipv4Addr::new(192, 0, 2, 99));
+    model
+        .interfaces
+        .uplinks
+        .get_mut("eth0")
+        .unwrap()
+        .addresses
+        .remove(&Ipv4Addr::new(192, 0, 2, 99));
     sections.push(("remove the uplink address", model.apply(&wanted)));
     sections.push(("remove everything", model.leave()));
     golden("address.txt", &sections);
@@ -249,13 +272,17 @@ fn orphan_veths_are_deleted_before_creating_new_ones() {
         ipv6_address: None,
         mtu: 0,
         gateway: None,
+        replies: None,
         dns_route: false,
         up: true,
     };
     // Give the node two leftover veth pairs that are not connected to any task. The plan must delete the pair of
     // endpoint 99, which is not in the desired state. It must recreate the pair of endpoint 1, which is in the desired
     // state.
-    model.devices.endpoints.extend([(99, orphan.clone()), (1, orphan)]);
+    model
+        .devices
+        .endpoints
+        .extend([(99, orphan.clone()), (1, orphan)]);
     let steps = model.apply(&wanted);
     let position = |text: &str| steps.iter().position(|step| step.starts_with(text));
     assert!(position("delete veth mv1 mv63").unwrap() < position("add veth mv1").unwrap());

@@ -37,15 +37,20 @@ fn is_audit(policy: &Policy) -> bool {
 /// The ports of one service must be adjacent in `ports`.
 fn fit(ports: &[GuardedPort]) -> impl Iterator<Item = (&[GuardedPort], Extent)> {
     let exact = |ports: &[GuardedPort]| -> usize {
-        ports.iter().map(|port| port.addresses.as_ref().map_or(1, |all| all.len().max(1))).sum()
+        ports
+            .iter()
+            .map(|port| port.addresses.as_ref().map_or(1, |all| all.len().max(1)))
+            .sum()
     };
     let mut services: Vec<_> = ports.chunk_by(|a, b| a.policy.id == b.policy.id).collect();
     services.sort_by_cached_key(|ports| (is_audit(&ports[0].policy), exact(ports)));
     let mut free = PORTS_MAX;
     services.into_iter().map(move |ports| {
         let choices = [(Extent::Exact, exact(ports)), (Extent::AllNodes, ports.len())];
-        let (extent, used) =
-            choices.into_iter().find(|(_, used)| *used <= free).unwrap_or((Extent::Block, 0));
+        let (extent, used) = choices
+            .into_iter()
+            .find(|(_, used)| *used <= free)
+            .unwrap_or((Extent::Block, 0));
         free -= used;
         (ports, extent)
     })
@@ -53,13 +58,20 @@ fn fit(ports: &[GuardedPort]) -> impl Iterator<Item = (&[GuardedPort], Extent)> 
 
 /// Returns the names of the services whose exact entries do not fit.
 pub fn broadened(ports: &[GuardedPort]) -> impl Iterator<Item = &str> {
-    fit(ports).filter(|(_, extent)| *extent != Extent::Exact).map(|(ports, _)| &*ports[0].policy.service)
+    fit(ports)
+        .filter(|(_, extent)| *extent != Extent::Exact)
+        .map(|(ports, _)| &*ports[0].policy.service)
 }
 
 /// Returns the entries of the maps `PEER_ADDRESSES` and `GUARDED_PORTS`.
 pub(super) fn entries(state: &DesiredState) -> impl Iterator<Item = (MapKey, MapValue)> {
     let short_form = |address| state.node.short_form(address);
-    let reported = state.peer_addresses.iter().copied().filter_map(short_form).take(ADDRESSES_MAX);
+    let reported = state
+        .peer_addresses
+        .iter()
+        .copied()
+        .filter_map(short_form)
+        .take(ADDRESSES_MAX);
     reported
         .map(|it| (MapKey::PeerAddress(it), MapValue::Present))
         .chain(port_entries(&state.guarded, short_form))
@@ -109,18 +121,30 @@ mod tests {
 
     /// Returns the ports of a service. They are in host mode unless the number of `addresses` is 0.
     fn service(id: u64, ports: RangeInclusive<u16>, addresses: u32, audit: bool) -> Vec<GuardedPort> {
-        let lists = vec![RuleList { label: Label::Allow, rules: Vec::new().into(), audit }];
+        let lists = vec![RuleList {
+            label: Label::Allow,
+            rules: Vec::new().into(),
+            audit,
+        }];
         let port = |number: u16| GuardedPort {
             published: number.try_into().unwrap(),
             protocol: Protocol::Tcp,
             addresses: (addresses > 0).then(|| (1..=addresses).map(|it| IpAddr::V4(it.into())).collect()),
-            policy: Policy { id, service: format!("s{id}"), lists: lists.clone() },
+            policy: Policy {
+                id,
+                service: format!("s{id}"),
+                lists: lists.clone(),
+            },
         };
         ports.map(port).collect()
     }
 
     fn short_form(address: IpAddr) -> Option<Ipv4Addr> {
-        if let IpAddr::V4(address) = address { Some(address) } else { None }
+        if let IpAddr::V4(address) = address {
+            Some(address)
+        } else {
+            None
+        }
     }
 
     /// Looks up a destination in the same order as the eBPF programs.
@@ -134,13 +158,21 @@ mod tests {
     #[test]
     fn full_map_broadens_largest_services_and_omits_no_port() {
         let services = [(1, 1000..=1999, 64), (2, 10_000..=65_535, 0), (3, 80..=80, 2)];
-        let ports = services.map(|(id, ports, addresses)| service(id, ports, addresses, false)).concat();
+        let ports = services
+            .map(|(id, ports, addresses)| service(id, ports, addresses, false))
+            .concat();
         let entries = port_entries(&ports, short_form);
         assert!(entries.len() <= GUARDED_PORTS_LEN as usize / 2);
         for port in &ports {
-            assert_eq!(lookup(&entries, 2, port.published.get()), Some(&MapValue::Policy(port.policy.id)));
+            assert_eq!(
+                lookup(&entries, 2, port.published.get()),
+                Some(&MapValue::Policy(port.policy.id))
+            );
         }
-        assert_eq!([(3, 80), (2, 81), (2, 999)].map(|(at, port)| lookup(&entries, at, port)), [None; 3]);
+        assert_eq!(
+            [(3, 80), (2, 81), (2, 999)].map(|(at, port)| lookup(&entries, at, port)),
+            [None; 3]
+        );
         assert_eq!(broadened(&ports).collect::<Vec<_>>(), ["s2", "s1"]);
     }
 
@@ -148,7 +180,10 @@ mod tests {
     fn audited_port_at_claimed_address_does_not_override_enforced_port() {
         for last in [80, 1000, 10_000] {
             let ports = [service(1, 80..=last, 10, false), service(2, 80..=80, 1, true)].concat();
-            assert_eq!(lookup(&port_entries(&ports, short_form), 1, 80), Some(&MapValue::Policy(1)));
+            assert_eq!(
+                lookup(&port_entries(&ports, short_form), 1, 80),
+                Some(&MapValue::Policy(1))
+            );
         }
     }
 }

@@ -24,7 +24,10 @@ pub(super) fn entries(
 ) -> impl Iterator<Item = (MapKey, MapValue)> {
     let all = state.kept_addresses.iter().filter_map(|kept| {
         let (vni, address) = frontend_key(kept, services)?;
-        let frontend = EndpointKey { vni, address: address.into() };
+        let frontend = EndpointKey {
+            vni,
+            address: address.into(),
+        };
         let members = kept.members.iter().map(|address| (address, 0));
         let given_up = kept.given_up.iter().map(|address| (address, GIVEN_UP));
         Some(members.chain(given_up).filter_map(move |(address, flags)| {
@@ -46,9 +49,15 @@ pub(super) fn frontends<'a>(
     services: &ServiceNumbers,
 ) -> impl Iterator<Item = (FrontendKey, u32, &'a BTreeSet<EndpointId>)> {
     state.kept_addresses.iter().filter_map(|kept| {
-        let KeptFor::Backends(backends) = &kept.leads_to else { return None };
+        let KeptFor::Backends(backends) = &kept.leads_to else {
+            return None;
+        };
         let (vni, address) = frontend_key(kept, services)?;
-        Some((FrontendKey::Vip(vni, address), services.number(&kept.service), backends))
+        Some((
+            FrontendKey::Vip(vni, address),
+            services.number(&kept.service),
+            backends,
+        ))
     })
 }
 

@@ -18,8 +18,9 @@ pub fn table(backends: &[EndpointId], len: u32) -> Vec<EndpointId> {
     let mut table = vec![FREE; len as usize];
     let mut preferences = BTreeMap::new();
     for id in backends.iter().cycle().take(table.len()) {
-        let (slot, step) =
-            preferences.entry(id).or_insert_with(|| (mix(*id) % len, mix(!id) % (len - 1) + 1));
+        let (slot, step) = preferences
+            .entry(id)
+            .or_insert_with(|| (mix(*id) % len, mix(!id) % (len - 1) + 1));
         while table[*slot as usize] != FREE {
             *slot = (*slot + *step) % len;
         }
@@ -43,7 +44,11 @@ mod tests {
                 let share = before.iter().filter(|id| *id == backend).count();
                 assert!(share.abs_diff(before.len() / backends.len()) <= 1);
             }
-            let moved = before.iter().zip(&after).filter(|(old, new)| old != new && **old != 1).count();
+            let moved = before
+                .iter()
+                .zip(&after)
+                .filter(|(old, new)| old != new && **old != 1)
+                .count();
             println!("{moved} of {len} slots moved between remaining backends after removing 1 of {count}");
             assert!(moved * 100 <= percent * before.len());
         }

@@ -104,7 +104,10 @@ pub struct InstalledFrontend {
 impl InstalledFrontend {
     /// Returns the range of the `BACKEND_SLICES` array that belongs to this frontend.
     pub fn slice(&self) -> Slice {
-        Slice { offset: self.entry.offset, len: self.entry.slice_len() }
+        Slice {
+            offset: self.entry.offset,
+            len: self.entry.slice_len(),
+        }
     }
 
     /// Returns the endpoint IDs to store in this frontend's range of the `BACKEND_SLICES` array. The backends come

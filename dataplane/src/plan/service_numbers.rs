@@ -69,12 +69,16 @@ impl ServiceNumbers {
 fn names(state: &DesiredState) -> BTreeSet<&str> {
     let vips = state.vips.iter().map(|vip| vip.service.as_str());
     let kept = state.kept_addresses.iter().map(|kept| kept.service.as_str());
-    vips.chain(kept).chain(state.published.iter().map(|port| port.service.as_str())).collect()
+    vips.chain(kept)
+        .chain(state.published.iter().map(|port| port.service.as_str()))
+        .collect()
 }
 
 /// Returns the 32-bit FNV-1a hash of `text` (draft-eastlake-fnv).
 pub fn fnv1a(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+    text.bytes().fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
 }
 
 #[cfg(test)]
@@ -83,13 +87,19 @@ mod tests {
 
     #[test]
     fn fnv1a_matches_published_test_vectors() {
-        assert_eq!((fnv1a(""), fnv1a("a"), fnv1a("foobar")), (0x811c_9dc5, 0xe40c_292c, 0xbf9c_f968));
+        assert_eq!(
+            (fnv1a(""), fnv1a("a"), fnv1a("foobar")),
+            (0x811c_9dc5, 0xe40c_292c, 0xbf9c_f968)
+        );
     }
 
     #[test]
     fn services_with_same_name_hash_get_distinct_nonzero_numbers() {
         let numbers = ServiceNumbers::of_names(BTreeSet::from(["a", "b", "c"]), |_| u32::MAX);
         assert_eq!(["a", "b", "c"].map(|name| numbers.number(name)), [u32::MAX, 1, 2]);
-        assert_eq!((numbers.name(1), numbers.name(7), numbers.number("d")), (Some("b"), None, 0));
+        assert_eq!(
+            (numbers.name(1), numbers.name(7), numbers.number("d")),
+            (Some("b"), None, 0)
+        );
     }
 }

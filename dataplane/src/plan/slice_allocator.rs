@@ -54,9 +54,16 @@ pub struct SliceAllocator {
 impl SliceAllocator {
     /// Creates an allocator with `capacity` free elements.
     pub fn new(capacity: u32) -> Self {
-        let mut slices =
-            Self { capacity, by_offset: BTreeMap::new(), by_len: BTreeSet::new(), pending: VecDeque::new() };
-        slices.insert(Slice { offset: 0, len: capacity });
+        let mut slices = Self {
+            capacity,
+            by_offset: BTreeMap::new(),
+            by_len: BTreeSet::new(),
+            pending: VecDeque::new(),
+        };
+        slices.insert(Slice {
+            offset: 0,
+            len: capacity,
+        });
         slices
     }
 
@@ -80,7 +87,10 @@ impl SliceAllocator {
             return Err(self.full(len));
         };
         self.remove(Slice { offset, len: gap_len });
-        self.insert(Slice { offset: offset + len, len: gap_len - len });
+        self.insert(Slice {
+            offset: offset + len,
+            len: gap_len - len,
+        });
         Ok(Slice { offset, len })
     }
 
@@ -106,7 +116,12 @@ impl SliceAllocator {
     }
 
     fn full(&self, wanted: u32) -> SlicesFull {
-        SlicesFull { wanted, free: self.free(), pending: self.pending(), capacity: self.capacity }
+        SlicesFull {
+            wanted,
+            free: self.free(),
+            pending: self.pending(),
+            capacity: self.capacity,
+        }
     }
 
     fn reclaim(&mut self, now: Instant) {
@@ -126,7 +141,10 @@ impl SliceAllocator {
             && offset + len == slice.offset
         {
             self.remove(Slice { offset, len });
-            joined = Slice { offset, len: len + joined.len };
+            joined = Slice {
+                offset,
+                len: len + joined.len,
+            };
         }
         let end = joined.offset + joined.len;
         if let Some(&len) = self.by_offset.get(&end) {
@@ -137,13 +155,26 @@ impl SliceAllocator {
     }
 
     fn reserve(&mut self, slice: Slice) {
-        let Some(end) = slice.offset.checked_add(slice.len) else { return };
-        let gap =
-            self.by_offset.range(..=slice.offset).next_back().map(|(&offset, &len)| Slice { offset, len });
-        let Some(gap) = gap.filter(|gap| slice.len > 0 && end <= gap.offset + gap.len) else { return };
+        let Some(end) = slice.offset.checked_add(slice.len) else {
+            return;
+        };
+        let gap = self
+            .by_offset
+            .range(..=slice.offset)
+            .next_back()
+            .map(|(&offset, &len)| Slice { offset, len });
+        let Some(gap) = gap.filter(|gap| slice.len > 0 && end <= gap.offset + gap.len) else {
+            return;
+        };
         self.remove(gap);
-        self.insert(Slice { offset: gap.offset, len: slice.offset - gap.offset });
-        self.insert(Slice { offset: end, len: gap.offset + gap.len - end });
+        self.insert(Slice {
+            offset: gap.offset,
+            len: slice.offset - gap.offset,
+        });
+        self.insert(Slice {
+            offset: end,
+            len: gap.offset + gap.len - end,
+        });
     }
 
     fn insert(&mut self, slice: Slice) {
@@ -170,7 +201,15 @@ mod tests {
         let first = slices.allocate(8, start).unwrap();
         slices.release(first, start);
         let full = slices.allocate(1, start + GRACE_PERIOD / 2).unwrap_err();
-        assert_eq!(full, SlicesFull { wanted: 1, free: 0, pending: 8, capacity: 8 });
+        assert_eq!(
+            full,
+            SlicesFull {
+                wanted: 1,
+                free: 0,
+                pending: 8,
+                capacity: 8
+            }
+        );
         assert_eq!(slices.allocate(8, start + GRACE_PERIOD), Ok(first));
     }
 
@@ -194,7 +233,10 @@ mod tests {
         for index in [1, 0, 2] {
             slices.release(taken[index], start);
         }
-        assert_eq!(slices.allocate(9, start + GRACE_PERIOD), Ok(Slice { offset: 0, len: 9 }));
+        assert_eq!(
+            slices.allocate(9, start + GRACE_PERIOD),
+            Ok(Slice { offset: 0, len: 9 })
+        );
     }
 
     #[test]
@@ -203,7 +245,10 @@ mod tests {
             Slice { offset: 4, len: 4 },
             Slice { offset: 6, len: 4 },
             Slice { offset: 90, len: 20 },
-            Slice { offset: u32::MAX, len: 2 },
+            Slice {
+                offset: u32::MAX,
+                len: 2,
+            },
         ];
         assert_eq!(SliceAllocator::with_used(100, claims).unused(), 96);
     }
@@ -224,7 +269,8 @@ mod tests {
                 let end = slice.offset + slice.len;
                 assert!(end <= 512);
                 assert!(
-                    held.iter().all(|other| other.offset >= end || other.offset + other.len <= slice.offset)
+                    held.iter()
+                        .all(|other| other.offset >= end || other.offset + other.len <= slice.offset)
                 );
                 held.push(slice);
             }
@@ -234,6 +280,9 @@ mod tests {
         for slice in held {
             slices.release(slice, now);
         }
-        assert_eq!(slices.allocate(512, now + GRACE_PERIOD), Ok(Slice { offset: 0, len: 512 }));
+        assert_eq!(
+            slices.allocate(512, now + GRACE_PERIOD),
+            Ok(Slice { offset: 0, len: 512 })
+        );
     }
 }

@@ -34,10 +34,16 @@ impl SliceBudget {
 
     fn taken(maps: &MapState) -> Self {
         let entries = maps.frontends.values().map(|frontend| &frontend.entry);
-        entries.fold(Self { backends: 0, tables: 0 }, |sum, entry| Self {
-            backends: sum.backends.saturating_add(entry.count),
-            tables: sum.tables.saturating_add(entry.slice_len() - entry.listed()),
-        })
+        entries.fold(
+            Self {
+                backends: 0,
+                tables: 0,
+            },
+            |sum, entry| Self {
+                backends: sum.backends.saturating_add(entry.count),
+                tables: sum.tables.saturating_add(entry.slice_len() - entry.listed()),
+            },
+        )
     }
 
     /// Allocates space in the BPF backend array to the load balancer frontends in `wanted`, and returns the adjusted
@@ -47,7 +53,11 @@ impl SliceBudget {
         mut self,
         wanted: &BTreeMap<FrontendKey, DesiredFrontend>,
     ) -> BTreeMap<FrontendKey, DesiredFrontend> {
-        wanted.iter().rev().map(|(key, frontend)| (*key, self.grant(frontend.clone()))).collect()
+        wanted
+            .iter()
+            .rev()
+            .map(|(key, frontend)| (*key, self.grant(frontend.clone())))
+            .collect()
     }
 
     fn grant(&mut self, mut frontend: DesiredFrontend) -> DesiredFrontend {
@@ -64,8 +74,10 @@ impl SliceBudget {
             && count > 1
             && let Some(left) = self.tables.checked_sub(slots)
         {
-            (self.tables, frontend.flags) =
-                (left, frontend.flags | TABLE | if slots == table_len(count) { 0 } else { SMALL_TABLE });
+            (self.tables, frontend.flags) = (
+                left,
+                frontend.flags | TABLE | if slots == table_len(count) { 0 } else { SMALL_TABLE },
+            );
         }
         frontend
     }
@@ -88,7 +100,10 @@ mod tests {
             policy: 0,
             hold_until: 0,
         };
-        let mut budget = SliceBudget { backends: 100, tables: table_len(2) };
+        let mut budget = SliceBudget {
+            backends: 100,
+            tables: table_len(2),
+        };
         let granted = budget.grant(wanted);
         assert_eq!(
             (granted.backends.len(), granted.flags, budget.tables),

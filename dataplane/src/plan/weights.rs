@@ -37,6 +37,9 @@ mod tests {
         assert_eq!(weighted_sequence(&[1, 2], &[70, 70]), None);
         assert_eq!(weighted_sequence(&[1, 2], &[300, 200]), Some(vec![1, 2, 1, 1, 2]));
         let rounded = weighted_sequence(&[1, 2, 3], &[0, u64::MAX / 2, u64::MAX]).unwrap();
-        assert_eq!([1, 2, 3].map(|id| rounded.iter().filter(|it| **it == id).count()), [1, 100, 200]);
+        assert_eq!(
+            [1, 2, 3].map(|id| rounded.iter().filter(|it| **it == id).count()),
+            [1, 100, 200]
+        );
     }
 }

@@ -40,11 +40,17 @@ pub struct Detector {
 impl Detector {
     /// Ends a probe round. `answered` is whether the probed node replied during the round.
     pub fn end_round(&mut self, answered: bool) {
-        self.rounds_since_reply =
-            if answered { Some(0) } else { self.rounds_since_reply.map(|rounds| rounds.saturating_add(1)) };
+        self.rounds_since_reply = if answered {
+            Some(0)
+        } else {
+            self.rounds_since_reply.map(|rounds| rounds.saturating_add(1))
+        };
         let is_lost = self.reachability() == Some(Reachability::Lost);
-        self.hold_down_rounds =
-            if is_lost { HOLD_DOWN_ROUNDS } else { self.hold_down_rounds.saturating_sub(1) };
+        self.hold_down_rounds = if is_lost {
+            HOLD_DOWN_ROUNDS
+        } else {
+            self.hold_down_rounds.saturating_sub(1)
+        };
     }
 
     /// Returns the number of probes to send in the next round.

@@ -29,7 +29,10 @@ impl Reconciler {
     ) -> Arc<DesiredState> {
         let missing = missing_uplinks(interfaces, &state.node);
         if missing != self.missing_uplinks {
-            tracing::warn!(missing = missing.join(", "), "a configured uplink disappeared or reappeared");
+            tracing::warn!(
+                missing = missing.join(", "),
+                "a configured uplink disappeared or reappeared"
+            );
             self.missing_uplinks.clone_from(&missing);
         }
         if missing.is_empty() {
@@ -48,13 +51,21 @@ impl Reconciler {
             self.tunnel_mtus.remove(&peer);
             self.tunnel_mtus.extend(mtu.map(|mtu| (peer, u32::from(mtu))));
         }
-        if self.tunnel_mtus == before { Ok(()) } else { self.reconcile(None).await.map(drop) }
+        if self.tunnel_mtus == before {
+            Ok(())
+        } else {
+            self.reconcile(None).await.map(drop)
+        }
     }
 
     /// Reconciles the dataplane if the addresses of the node's `local` routes have changed.
     pub async fn follow_local_routes(&mut self) -> Result<(), ApplyErrors> {
-        let Some(known) = &mut self.cached_interfaces else { return Ok(()) };
-        let found = uplinks::routed_addresses(self.devices.netlink()).await.map_err(DataplaneError::from)?;
+        let Some(known) = &mut self.cached_interfaces else {
+            return Ok(());
+        };
+        let found = uplinks::routed_addresses(self.devices.netlink())
+            .await
+            .map_err(DataplaneError::from)?;
         if found == known.routed_addresses {
             return Ok(());
         }
@@ -64,7 +75,12 @@ impl Reconciler {
 
     /// Replaces `mesh-host` if a change of the host's forwarding sysctls has made it useless for IPv6.
     pub async fn follow_ipv6_forwarding(&mut self) -> Result<(), ApplyErrors> {
-        let is_on = self.applied.borrow().state.as_ref().is_some_and(|state| state.node.ipv6.is_some());
+        let is_on = self
+            .applied
+            .borrow()
+            .state
+            .as_ref()
+            .is_some_and(|state| state.node.ipv6.is_some());
         if !is_on || self.cached_devices.is_none() || self.devices.host_supports_ipv6() {
             return Ok(());
         }
@@ -77,27 +93,43 @@ impl Reconciler {
         if self.xdp_uplink != Some(ifindex) {
             return Ok(());
         }
-        let tested = self.xdp_status.borrow().clone().map(|status| XdpStatus { is_tested: true, ..status });
+        let tested = self.xdp_status.borrow().clone().map(|status| XdpStatus {
+            is_tested: true,
+            ..status
+        });
         self.xdp_status.send_replace(tested);
         self.reconcile(None).await.map(drop)
     }
 
     /// Detaches the XDP program and keeps it disabled until meshd restarts.
     pub fn disable_xdp(&mut self, reason: &str) {
-        let Some((name, uplink)) = self.tunnel_uplink.clone() else { return };
-        tracing::warn!(uplink = name, reason, "disabling XDP; the tc programs forward all traffic");
+        let Some((name, uplink)) = self.tunnel_uplink.clone() else {
+            return;
+        };
+        tracing::warn!(
+            uplink = name,
+            reason,
+            "disabling XDP; the tc programs forward all traffic"
+        );
         self.xdp = XdpMode::Off;
         self.programs.configure_xdp(self.xdp, (&name, uplink.ifindex));
-        self.xdp_status.send_replace(Some(XdpStatus::off(reason.to_owned())));
+        self.xdp_status
+            .send_replace(Some(XdpStatus::off(reason.to_owned())));
     }
 
     /// Records which uplink has this node's tunnel address (`data_path_addr`), or `None` if the host has IPsec
     /// policies. In both cases, configures XDP on that uplink, unless XDP was already configured there.
     pub(super) fn follow_tunnel_uplink(&mut self, node: &LocalNode, interfaces: &HostInterfaces) {
-        let Some(address) = ipv4(node.data_path_addr) else { return };
-        let found = interfaces.uplinks.iter().find(|(_, uplink)| uplink.addresses.contains(&address));
-        self.tunnel_uplink =
-            found.filter(|_| !interfaces.has_ipsec).map(|(name, uplink)| (name.clone(), uplink.clone()));
+        let Some(address) = ipv4(node.data_path_addr) else {
+            return;
+        };
+        let found = interfaces
+            .uplinks
+            .iter()
+            .find(|(_, uplink)| uplink.addresses.contains(&address));
+        self.tunnel_uplink = found
+            .filter(|_| !interfaces.has_ipsec)
+            .map(|(name, uplink)| (name.clone(), uplink.clone()));
         if let Some((name, uplink)) = found
             && node.assigned_number != Some(node.data_path_addr)
             && self.xdp_uplink.replace(uplink.ifindex) != Some(uplink.ifindex)
@@ -119,7 +151,11 @@ impl Reconciler {
     ) -> Result<HostInterfaces, DataplaneError> {
         let known = self.cached_interfaces.take().filter(|known| {
             known.uplinks.len() == state.node.uplinks.len()
-                && state.node.uplinks.iter().all(|name| known.uplinks.contains_key(name))
+                && state
+                    .node
+                    .uplinks
+                    .iter()
+                    .all(|name| known.uplinks.contains_key(name))
         });
         let interfaces = match known {
             Some(interfaces) => interfaces,
@@ -160,7 +196,11 @@ pub(super) async fn set_own_number(netlink: &Netlink, number: Option<IpAddr>) ->
 /// Leaves the result's `indexes` field empty. That field is filled in later, after the dataplane has created its own
 /// interfaces.
 async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfaces, DataplaneError> {
-    set_own_number(netlink, node.assigned_number.filter(|it| *it == node.data_path_addr)).await?;
+    set_own_number(
+        netlink,
+        node.assigned_number.filter(|it| *it == node.data_path_addr),
+    )
+    .await?;
     let mut interfaces = HostInterfaces {
         lacks_ipv6: devices::lacks_ipv6(netlink.netns()),
         has_ipsec: netlink.has_ipsec_policies(),
@@ -168,7 +208,9 @@ async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfa
         ..HostInterfaces::default()
     };
     for name in &node.uplinks {
-        let Some(link) = netlink.find_link(name).await? else { continue };
+        let Some(link) = netlink.find_link(name).await? else {
+            continue;
+        };
         let uplink = uplinks::read(netlink, &link, node.data_path_addr).await?;
         interfaces.uplinks.insert(name.clone(), uplink);
     }
@@ -180,7 +222,11 @@ async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfa
 
 /// Returns the names of the configured uplinks that do not exist.
 fn missing_uplinks(interfaces: &HostInterfaces, node: &LocalNode) -> Vec<String> {
-    node.uplinks.iter().filter(|name| !interfaces.uplinks.contains_key(*name)).cloned().collect()
+    node.uplinks
+        .iter()
+        .filter(|name| !interfaces.uplinks.contains_key(*name))
+        .cloned()
+        .collect()
 }
 
 /// Fails if no uplink has this node's tunnel address (`data_path_addr`). The check is skipped while a configured uplink
@@ -189,7 +235,10 @@ fn check_data_path_addr(interfaces: &HostInterfaces, node: &LocalNode) -> Result
     let are_complete = missing_uplinks(interfaces, node).is_empty();
     match ipv4(node.data_path_addr) {
         Some(address) if are_complete && interfaces.uplink_of(address).is_none() => {
-            Err(DataplaneError::NotOnUplink { address, uplinks: node.uplinks.join(", ") })
+            Err(DataplaneError::NotOnUplink {
+                address,
+                uplinks: node.uplinks.join(", "),
+            })
         }
         _ => Ok(()),
     }

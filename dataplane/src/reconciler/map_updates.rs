@@ -57,14 +57,21 @@ impl Reconciler {
     ) -> Vec<DataplaneError> {
         let mut errors = Vec::new();
         for policy in policies.values() {
-            let Err(error) = self.policies.install(policy) else { continue };
-            let failure =
-                || DataplaneError::Policy { service: policy.service.clone(), reason: error.to_string() };
+            let Err(error) = self.policies.install(policy) else {
+                continue;
+            };
+            let failure = || DataplaneError::Policy {
+                service: policy.service.clone(),
+                reason: error.to_string(),
+            };
             let before = errors.len();
             for (id, endpoint) in &state.endpoints {
                 if matches!(&endpoint.location, Location::Local(local) if local.policy.as_ref() == Some(policy))
                 {
-                    errors.push(DataplaneError::Endpoint { id: *id, source: Box::new(failure()) });
+                    errors.push(DataplaneError::Endpoint {
+                        id: *id,
+                        source: Box::new(failure()),
+                    });
                 }
             }
             if errors.len() == before {
@@ -80,7 +87,11 @@ impl Reconciler {
         state: &DesiredState,
         interfaces: &HostInterfaces,
     ) -> Result<(), DataplaneError> {
-        if self.steering.apply(state, &interfaces.indexes, self.devices.netlink()).await? {
+        if self
+            .steering
+            .apply(state, &interfaces.indexes, self.devices.netlink())
+            .await?
+        {
             self.maps.invalidate_flow_cache()?;
         }
         Ok(())

@@ -79,11 +79,19 @@ shared! {
 /// `requests` are the capacities of the two LRU maps of conntrack.
 pub fn shares(opening: u32, requests: u32) -> ([Share; TABLES_LEN as usize], u32) {
     let mut total = 0;
-    let rate = |entries, seconds: u64| Share { entries, period: seconds * SECOND, ..Share::default() };
+    let rate = |entries, seconds: u64| Share {
+        entries,
+        period: seconds * SECOND,
+        ..Share::default()
+    };
     let mut map = |capacity: u32, seconds| {
         let (first_slot, slots) = (total, capacity / 2);
         total += slots;
-        Share { first_slot, slots, ..rate(u64::from(capacity / 8), seconds) }
+        Share {
+            first_slot,
+            slots,
+            ..rate(u64::from(capacity / 8), seconds)
+        }
     };
     let shares = [
         map(opening, 15),

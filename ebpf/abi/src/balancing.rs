@@ -92,13 +92,21 @@ impl Frontend {
     /// Returns the number of slots in the Maglev table. The result is meaningful only if [`TABLE`] is set.
     #[inline(always)]
     pub const fn table_len(&self) -> u32 {
-        table_len(if self.flags & SMALL_TABLE == 0 { self.count } else { 0 })
+        table_len(if self.flags & SMALL_TABLE == 0 {
+            self.count
+        } else {
+            0
+        })
     }
 
     /// Returns the total number of entries that this frontend occupies in the `BACKEND_SLICES` map, including its
     /// Maglev table.
     pub const fn slice_len(&self) -> u32 {
-        self.listed().saturating_add(if self.flags & TABLE == 0 { 0 } else { self.table_len() })
+        self.listed().saturating_add(if self.flags & TABLE == 0 {
+            0
+        } else {
+            self.table_len()
+        })
     }
 }
 

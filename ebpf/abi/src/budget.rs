@@ -44,12 +44,18 @@ impl Owner {
 
     #[inline(always)]
     pub const fn task(endpoint: u32) -> Self {
-        Self { class: 0, id: endpoint }
+        Self {
+            class: 0,
+            id: endpoint,
+        }
     }
 
     #[inline(always)]
     pub const fn client(address: Be32) -> Self {
-        Self { class: 1, id: address.get() }
+        Self {
+            class: 1,
+            id: address.get(),
+        }
     }
 
     /// Returns the client with this address. All addresses in a /64 are one client, because a host can choose any of them.
@@ -58,7 +64,10 @@ impl Owner {
     pub const fn ipv6_client(address: &Address) -> Self {
         match address.embedded() {
             Some(embedded) => Self::client(embedded),
-            None => Self { class: address.words[0].get(), id: address.words[1].get() },
+            None => Self {
+                class: address.words[0].get(),
+                id: address.words[1].get(),
+            },
         }
     }
 
@@ -68,15 +77,26 @@ impl Owner {
         if !flow.is_outside(true) {
             return Self::task(flow.opener);
         }
-        let client = if flow.direction == Direction::Reverse as u8 { key.tuple.dst } else { key.tuple.src };
-        if is_handle(client) { Self::ipv6_client(&flow.ends.outside) } else { Self::client(client) }
+        let client = if flow.direction == Direction::Reverse as u8 {
+            key.tuple.dst
+        } else {
+            key.tuple.src
+        };
+        if is_handle(client) {
+            Self::ipv6_client(&flow.ends.outside)
+        } else {
+            Self::client(client)
+        }
     }
 
     /// Returns [`Self::TASKS`] for a task and [`Self::CLIENTS`] for a client.
     #[inline(always)]
     #[must_use]
     pub const fn group(self) -> Self {
-        Self { class: (self.class != 0) as u32, id: 0 }
+        Self {
+            class: (self.class != 0) as u32,
+            id: 0,
+        }
     }
 }
 

@@ -145,7 +145,12 @@ impl Tuple {
     #[inline(always)]
     #[must_use]
     pub const fn reversed(&self) -> Self {
-        Self { src: self.dst, dst: self.src, sport: self.dport, dport: self.sport }
+        Self {
+            src: self.dst,
+            dst: self.src,
+            sport: self.dport,
+            dport: self.sport,
+        }
     }
 }
 
@@ -153,7 +158,13 @@ impl FlowKey {
     /// Creates a key with zeroed padding.
     #[inline(always)]
     pub const fn new(vni: u32, tuple: Tuple, protocol: u8) -> Self {
-        Self { vni, tuple, protocol, reserved: 0, reserved2: 0 }
+        Self {
+            vni,
+            tuple,
+            protocol,
+            reserved: 0,
+            reserved2: 0,
+        }
     }
 }
 
@@ -161,7 +172,10 @@ impl Flow {
     /// Creates the conntrack entry for a client request that this node forwards to a backend on another node. Such a
     /// flow has no reverse entry on this node.
     #[inline(always)]
-    #[expect(clippy::cast_possible_truncation, reason = "the uptime in seconds fits in 32 bits")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "the uptime in seconds fits in 32 bits"
+    )]
     pub const fn remote(key: &FlowKey, backend: u32, service: u32, now: u64) -> Self {
         Self {
             rewrite: key.tuple.reversed(),
@@ -171,7 +185,11 @@ impl Flow {
             node: Be32::ZERO,
             // Start a UDP flow in the `Replied` state. The backend may reply straight to the client, so this node might
             // never see a reply.
-            state: if key.protocol == TCP { State::Opening as u8 } else { State::Replied as u8 },
+            state: if key.protocol == TCP {
+                State::Opening as u8
+            } else {
+                State::Replied as u8
+            },
             direction: Direction::Forward as u8,
             kind: Kind::Remote as u8,
             flags: 0,
@@ -185,8 +203,12 @@ impl Flow {
             next_reverse: 0,
             answered: 0,
             ends: Ends {
-                outside: Address { words: [Be32::ZERO; 4] },
-                node: Address { words: [Be32::ZERO; 4] },
+                outside: Address {
+                    words: [Be32::ZERO; 4],
+                },
+                node: Address {
+                    words: [Be32::ZERO; 4],
+                },
             },
         }
     }
@@ -468,17 +490,36 @@ mod tests {
 
     #[test]
     fn key_for_opposite_direction_is_derived_from_conntrack_entry() {
-        let sent = Tuple { src: Be32::new(1), dst: Be32::new(2), sport: Be16::new(3), dport: Be16::new(4) };
-        let rewrite = Tuple { dst: Be32::new(9), ..sent };
-        let forward = Flow { rewrite, partner_vni: 7, ..Flow::default() };
-        let reverse = Flow { rewrite: sent.reversed(), partner_vni: 7, ..Flow::default() };
+        let sent = Tuple {
+            src: Be32::new(1),
+            dst: Be32::new(2),
+            sport: Be16::new(3),
+            dport: Be16::new(4),
+        };
+        let rewrite = Tuple {
+            dst: Be32::new(9),
+            ..sent
+        };
+        let forward = Flow {
+            rewrite,
+            partner_vni: 7,
+            ..Flow::default()
+        };
+        let reverse = Flow {
+            rewrite: sent.reversed(),
+            partner_vni: 7,
+            ..Flow::default()
+        };
         assert_eq!(forward.partner(TCP), FlowKey::new(7, rewrite.reversed(), TCP));
         assert_eq!(reverse.partner(TCP), FlowKey::new(7, sent, TCP));
     }
 
     #[test]
     fn only_sequence_numbers_within_window_can_establish_flow() {
-        let flow = Flow { number: u32::MAX, ..Flow::default() };
+        let flow = Flow {
+            number: u32::MAX,
+            ..Flow::default()
+        };
         for known in [u32::MAX, 0, 0xfffe] {
             assert!(flow.is_proven_by(known), "{known}");
         }
@@ -489,12 +530,18 @@ mod tests {
 
     #[test]
     fn tcp_window_advances_with_sequence_numbers_but_ignores_large_jumps() {
-        let mut flow = Flow { number: u32::MAX - 99, ..Flow::default() };
+        let mut flow = Flow {
+            number: u32::MAX - 99,
+            ..Flow::default()
+        };
         for sent in [100, 40_000, 105_000, 1_000_000] {
             flow.follow(sent);
             // `sent` is the sequence number of the latest packet. The flow's TCP window must include that number. It
             // must also include the sequence number that is one maximum-size packet (65,535 bytes) later.
-            assert!(flow.is_in_window(sent + 65_535) && flow.is_in_window(sent), "{sent}");
+            assert!(
+                flow.is_in_window(sent + 65_535) && flow.is_in_window(sent),
+                "{sent}"
+            );
         }
         flow.follow(900_000);
         flow.follow(3_000_000);
@@ -505,7 +552,10 @@ mod tests {
     fn connection_rate_is_high_during_burst_and_decays_afterwards() {
         let mut rate = RequestRate::default();
         for now in (0..10_000).map(|number| number * SECOND / 100) {
-            assert!(!rate.is_high(now), "100 connections per second is not a high rate");
+            assert!(
+                !rate.is_high(now),
+                "100 connections per second is not a high rate"
+            );
             rate.count(now);
         }
         let mut rate = RequestRate::default();
@@ -513,7 +563,10 @@ mod tests {
             assert_eq!(rate.is_high(100 * SECOND), earlier >= 1024);
             rate.count(100 * SECOND);
         }
-        assert!(rate.is_high(90 * SECOND), "an earlier timestamp must not decay the count");
+        assert!(
+            rate.is_high(90 * SECOND),
+            "an earlier timestamp must not decay the count"
+        );
         assert!(!rate.is_high(120 * SECOND), "the count should have decayed");
         rate.overflow(200 * SECOND);
         assert!(rate.is_high(250 * SECOND) && !rate.is_high(270 * SECOND));

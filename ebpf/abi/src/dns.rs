@@ -46,23 +46,28 @@ shared! {
     }
 
     /// Value of [`crate::map::DNS_NAMES`]: the IPv4 addresses to which a name resolves.
-    pub struct DnsAddresses: 104 {
+    pub struct DnsAddresses: 108 {
         /// Number of valid entries in `addresses`.
         pub count: u32,
         /// Priority of these addresses if the same name exists in several of a client's networks. The lowest rank wins.
         /// If ranks are equal, the network that comes first in the client's search order wins.
         pub rank: u16,
-        /// [`SERVER_ONLY`] if the DNS server must answer queries for this name, and 0 otherwise.
+        /// Bit flags: [`SERVER_ONLY`] and [`CONTESTED`].
         pub flags: u16,
         pub addresses: [Be32; 24],
+        /// The [tag](DnsNetworks::stack) of the stack to which all the addresses belong, or 0. A client of another
+        /// stack adds [`FOREIGN_RANK`] to `rank`.
+        pub stack: u32,
     }
 
     /// Value of [`crate::map::DNS_NETWORKS`]: the networks whose names a client can resolve.
-    pub struct DnsNetworks: 32 {
+    pub struct DnsNetworks: 36 {
         /// Number of valid entries in `vnis`.
         pub count: u32,
         /// VNIs of the client's networks, in the order in which they are searched for a name.
         pub vnis: [u32; 7],
+        /// A hash of the name of the client's stack, with the highest bit set. It is 0 for a client outside a stack.
+        pub stack: u32,
     }
 
     /// Value of [`crate::map::DNS_BUDGETS`]: a token bucket for the packets that one task sends to the DNS server.
@@ -78,6 +83,13 @@ shared! {
 /// Bit of [`DnsAddresses::flags`]: the name exists, but the map cannot hold all its addresses, so the DNS server must
 /// answer.
 pub const SERVER_ONLY: u16 = 1;
+
+/// Bit of [`DnsAddresses::flags`]: the name means something else to the stacks that own it. Their addresses are under the
+/// key whose `vni` is the exclusive or of the VNI and the stack's tag.
+pub const CONTESTED: u16 = 2;
+
+/// The penalty that makes any name of the client's own stack outrank all other names.
+pub const FOREIGN_RANK: u16 = 256;
 
 impl DnsName {
     /// Creates a key from a lower-case name in wire format. Returns `None` if the name is empty or longer than
@@ -143,7 +155,10 @@ mod tests {
                 let mut bytes = *b"Zz@[\x3f\xc1A\xff";
                 bytes[place] = byte;
                 let expected = bytes.to_ascii_lowercase();
-                assert_eq!(lower_case(u64::from_ne_bytes(bytes)).to_ne_bytes()[..], expected[..]);
+                assert_eq!(
+                    lower_case(u64::from_ne_bytes(bytes)).to_ne_bytes()[..],
+                    expected[..]
+                );
             }
         }
     }
@@ -154,14 +169,20 @@ mod tests {
         let bytes: Vec<u8> = name.name.iter().flat_map(|word| word.to_ne_bytes()).collect();
         assert_eq!((&bytes[..11], name.length), (&b"\x05tasks\x03web\0"[..], 10));
         assert!(DnsName::new(7, &[1; NAME_MAX]).is_some());
-        assert_eq!((DnsName::new(7, &[1; NAME_MAX + 1]), DnsName::new(7, b"")), (None, None));
+        assert_eq!(
+            (DnsName::new(7, &[1; NAME_MAX + 1]), DnsName::new(7, b"")),
+            (None, None)
+        );
     }
 
     #[test]
     fn query_cost_grows_with_bytes_and_segments() {
         assert_eq!([query_cost(80, 0, false), query_cost(1_400, 0, false)], [1, 3]);
         assert_eq!(query_cost(1_400, 0, true), 22);
-        assert!(query_cost(42 + 128, 1, false) >= 128, "UDP_SEGMENT turns this frame into 128 datagrams");
+        assert!(
+            query_cost(42 + 128, 1, false) >= 128,
+            "UDP_SEGMENT turns this frame into 128 datagrams"
+        );
     }
 
     #[test]

@@ -155,7 +155,11 @@ pub const fn outside_caller(address: u32) -> u64 {
 /// Returns the client group that `caller` stands for, counted from 1, or 0 if it is not a client group.
 #[inline(always)]
 pub const fn client_group(caller: u64) -> u64 {
-    if caller.wrapping_sub(OUTSIDE) <= CLIENT_GROUPS { caller - OUTSIDE } else { 0 }
+    if caller.wrapping_sub(OUTSIDE) <= CLIENT_GROUPS {
+        caller - OUTSIDE
+    } else {
+        0
+    }
 }
 
 /// Length of [`EdgeCounters::counts`].
@@ -200,19 +204,28 @@ impl Quota {
 /// standalone container. The result is an FNV-1a hash, so it stays the same when meshd restarts.
 pub fn workload(service: &str, version: u64) -> u64 {
     let bytes = service.bytes().chain(version.to_le_bytes());
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
-        | 1 << 63
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    }) | 1 << 63
 }
 
 /// Returns the index of the histogram bucket for a latency in microseconds. Values outside the histogram's range are
 /// clamped to the first or last bucket.
 #[inline(always)]
 pub const fn latency_bucket(micros: u32) -> usize {
-    let micros = if micros >> FIRST_OCTAVE == 0 { 1 << FIRST_OCTAVE } else { micros };
+    let micros = if micros >> FIRST_OCTAVE == 0 {
+        1 << FIRST_OCTAVE
+    } else {
+        micros
+    };
     let octave = micros.ilog2();
     let index =
         (octave - FIRST_OCTAVE) as usize * STEPS + (micros >> (octave - STEPS.ilog2())) as usize % STEPS;
-    if index < OCTAVES * STEPS { index } else { OCTAVES * STEPS - 1 }
+    if index < OCTAVES * STEPS {
+        index
+    } else {
+        OCTAVES * STEPS - 1
+    }
 }
 
 /// Returns the lower bound of the histogram bucket `index` in microseconds, which is the upper bound of the previous

@@ -54,7 +54,11 @@ pub const fn node_port(endpoint: u32, port: u16) -> u16 {
 #[must_use]
 pub const fn retry_port(endpoint: u32, attempt: u32, random: u32) -> u16 {
     if attempt < FIRST_RATIONED_ATTEMPT {
-        let first = if attempt < FIRST_OVERFLOW_ATTEMPT { FIRST_PORT } else { FIRST_OVERFLOW_PORT };
+        let first = if attempt < FIRST_OVERFLOW_ATTEMPT {
+            FIRST_PORT
+        } else {
+            FIRST_OVERFLOW_PORT
+        };
         return first + below(END - first, random);
     }
     // Group the ports from `FIRST_RATIONED_PORT` upwards in pairs. Each task can use only one port of each pair, so
@@ -65,7 +69,10 @@ pub const fn retry_port(endpoint: u32, attempt: u32, random: u32) -> u16 {
 
 /// Reduces `random` to a number that is less than `limit`.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the remainder is less than a `u16`")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the remainder is less than a `u16`"
+)]
 const fn below(limit: u16, random: u32) -> u16 {
     (random % limit as u32) as u16
 }
@@ -86,7 +93,10 @@ mod tests {
     /// Returns every port that the task `endpoint` can get on a retry.
     fn retry_ports(endpoint: u32) -> BTreeSet<u16> {
         let of_attempt = |attempt| (0..END.into()).map(move |random| retry_port(endpoint, attempt, random));
-        [1, FIRST_OVERFLOW_ATTEMPT, FIRST_RATIONED_ATTEMPT].into_iter().flat_map(of_attempt).collect()
+        [1, FIRST_OVERFLOW_ATTEMPT, FIRST_RATIONED_ATTEMPT]
+            .into_iter()
+            .flat_map(of_attempt)
+            .collect()
     }
 
     #[test]
@@ -97,7 +107,11 @@ mod tests {
         let used: BTreeSet<u16> = ephemeral.clone().map(|port| node_port(7, port)).collect();
         assert_eq!(used.len(), ephemeral.count());
         let retried = retry_ports(7);
-        assert!(retried.iter().all(|port| is_node_port(*port) && *port >= FIRST_OVERFLOW_PORT));
+        assert!(
+            retried
+                .iter()
+                .all(|port| is_node_port(*port) && *port >= FIRST_OVERFLOW_PORT)
+        );
         assert_eq!(retried.len(), 31_244);
     }
 
@@ -106,7 +120,9 @@ mod tests {
         let greedy = retry_ports(1);
         for other in 2..1000 {
             let last_resort = (0..2_268).map(|random| retry_port(other, MAX_PORT_ATTEMPTS - 1, random));
-            let left = last_resort.filter(|port| !greedy.contains(port) && *port >= END).count();
+            let left = last_resort
+                .filter(|port| !greedy.contains(port) && *port >= END)
+                .count();
             assert!(left >= 1_000, "endpoint {other} has {left} ports");
         }
     }

@@ -54,7 +54,9 @@ impl Address {
     /// Returns the IPv4-mapped form of `address` (RFC 4291 section 2.5.5.2).
     #[inline(always)]
     pub const fn mapped(address: Be32) -> Self {
-        Self { words: [Be32::ZERO, Be32::ZERO, Be32::new(0xffff), address] }
+        Self {
+            words: [Be32::ZERO, Be32::ZERO, Be32::new(0xffff), address],
+        }
     }
 
     /// Compares two addresses. Unlike `==`, this does not call `memcmp`.
@@ -74,14 +76,23 @@ impl Address {
     /// one in `64:ff9b:1::/48` (RFC 8215).
     #[inline(always)]
     pub const fn embedded(&self) -> Option<Be32> {
-        if self.words[0].get() == 0x0064_ff9b { Some(self.words[3]) } else { None }
+        if self.words[0].get() == 0x0064_ff9b {
+            Some(self.words[3])
+        } else {
+            None
+        }
     }
 
     /// Returns the IPv4 address whose restrictions also apply to this destination: the embedded address, or
     /// 169.254.169.254 for the metadata services of AWS (with EKS), Google, Linode, Oracle and Scaleway.
     #[inline(always)]
     pub const fn restricted_as(&self) -> Option<Be32> {
-        match [self.words[0].get(), self.words[1].get(), self.words[2].get(), self.words[3].get()] {
+        match [
+            self.words[0].get(),
+            self.words[1].get(),
+            self.words[2].get(),
+            self.words[3].get(),
+        ] {
             [0xfd00_0ec2, 0, 0, 0x254 | 0x23]
             | [0xfd20_00ce, 0, 0, 0x254]
             | [0xfd00_a9fe, 0xa9fe_0000, 0, 1]
@@ -105,7 +116,10 @@ impl Settings {
     pub fn new(seed: [u8; 24]) -> Self {
         let word = |index: usize| u32::from_be_bytes(seed.as_chunks().0[index]);
         let prefix = [0xfd00_0000 | word(0) >> 8, word(1) << 16, 0].map(Be32::new);
-        Self { prefix, key: [2, 3, 4, 5].map(word) }
+        Self {
+            prefix,
+            key: [2, 3, 4, 5].map(word),
+        }
     }
 
     #[inline(always)]
@@ -116,7 +130,9 @@ impl Settings {
     /// Returns the IPv6 address of the task with the IPv4 address `address`.
     #[inline(always)]
     pub const fn task_address(&self, address: Be32) -> Address {
-        Address { words: [self.prefix[0], self.prefix[1], self.prefix[2], address] }
+        Address {
+            words: [self.prefix[0], self.prefix[1], self.prefix[2], address],
+        }
     }
 
     /// Returns whether `address` has the prefix of the tasks.
@@ -163,7 +179,9 @@ impl Settings {
         if !ends.is_set() {
             return Ipv4Addr::from(short).into();
         }
-        let known = [ends.outside, ends.node].into_iter().find(|end| self.shorten(end) == short);
+        let known = [ends.outside, ends.node]
+            .into_iter()
+            .find(|end| self.shorten(end) == short);
         Ipv6Addr::from(known.unwrap_or(self.task_address(short))).into()
     }
 }
@@ -171,13 +189,17 @@ impl Settings {
 impl From<Ipv6Addr> for Address {
     fn from(address: Ipv6Addr) -> Self {
         let word = |index: usize| Be32::from_raw(u32::from_ne_bytes(address.octets().as_chunks().0[index]));
-        Self { words: core::array::from_fn(word) }
+        Self {
+            words: core::array::from_fn(word),
+        }
     }
 }
 
 impl From<Address> for Ipv6Addr {
     fn from(address: Address) -> Self {
-        Self::from(core::array::from_fn::<u8, 16, _>(|at| address.words[at / 4].bytes()[at % 4]))
+        Self::from(core::array::from_fn::<u8, 16, _>(|at| {
+            address.words[at / 4].bytes()[at % 4]
+        }))
     }
 }
 
@@ -198,7 +220,9 @@ mod tests {
     use super::*;
 
     fn settings(seed: u8) -> Settings {
-        Settings::new(core::array::from_fn(|at| u8::try_from(at).unwrap().wrapping_mul(157) ^ seed))
+        Settings::new(core::array::from_fn(|at| {
+            u8::try_from(at).unwrap().wrapping_mul(157) ^ seed
+        }))
     }
 
     #[test]
@@ -210,7 +234,10 @@ mod tests {
         assert!(short("ff02::1").is_multicast() && is_handle(short("2001:db8::1").into()));
         let task = Be32::new(0x0a00_0102);
         assert_eq!(settings(1).shorten(&settings(1).task_address(task)), task);
-        assert_eq!([0xfbff_ffff, 0xfc00_0000, u32::MAX].map(Be32::new).map(is_handle), [false, true, false]);
+        assert_eq!(
+            [0xfbff_ffff, 0xfc00_0000, u32::MAX].map(Be32::new).map(is_handle),
+            [false, true, false]
+        );
     }
 
     #[test]
@@ -218,8 +245,11 @@ mod tests {
         for shift in [0, 32, 64] {
             let address =
                 |number: u128| IpAddr::from(Ipv6Addr::from_bits(0x2001_0db8 << 96 | number << shift));
-            let handles =
-                |seed| (0..10_000).map(|it| settings(seed).short_form(address(it))).collect::<BTreeSet<_>>();
+            let handles = |seed| {
+                (0..10_000)
+                    .map(|it| settings(seed).short_form(address(it)))
+                    .collect::<BTreeSet<_>>()
+            };
             assert!(handles(1).len() > 9_990 && handles(1).intersection(&handles(2)).count() < 10);
         }
     }

@@ -32,8 +32,11 @@ shared! {
 #[inline(always)]
 pub fn tag(key: &FlowKey, flow: &Flow) -> u32 {
     let is_forward = flow.direction == Direction::Forward as u8;
-    let (vni, tuple) =
-        if is_forward { (key.vni, key.tuple) } else { (flow.partner_vni, flow.rewrite.reversed()) };
+    let (vni, tuple) = if is_forward {
+        (key.vni, key.tuple)
+    } else {
+        (flow.partner_vni, flow.rewrite.reversed())
+    };
     let ports = u32::from(tuple.sport.raw()) << 16 | u32::from(tuple.dport.raw());
     let client = mix(tuple.src.raw() ^ vni.rotate_left(8) ^ u32::from(key.protocol));
     mix(mix(client ^ tuple.dst.raw()).wrapping_add(flow.created) ^ ports).max(1)

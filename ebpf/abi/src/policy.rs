@@ -162,7 +162,12 @@ pub fn peer_key(bytes: &[u8; 64]) -> PeerKey {
 impl RuleKey {
     /// Creates the key for the first `bits` bits of `peer`.
     pub const fn new(policy: u64, scope: Scope, peer: PeerKey, bits: u32) -> Self {
-        Self { prefix_len: HEADER_BITS + bits, scope: scope as u32, policy, peer }
+        Self {
+            prefix_len: HEADER_BITS + bits,
+            scope: scope as u32,
+            policy,
+            peer,
+        }
     }
 
     /// Returns the bytes that follow `prefix_len`.
@@ -179,6 +184,11 @@ impl RuleKey {
         let bytes = |from: usize| core::array::from_fn(|at| data[from + at]);
         let scope = u32::from_ne_bytes([data[0], data[1], data[2], data[3]]);
         let peer = core::array::from_fn(|word| u64::from_ne_bytes(bytes(12 + word * 8)));
-        Self { prefix_len, scope, policy: u64::from_ne_bytes(bytes(4)), peer }
+        Self {
+            prefix_len,
+            scope,
+            policy: u64::from_ne_bytes(bytes(4)),
+            peer,
+        }
     }
 }

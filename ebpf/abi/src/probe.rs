@@ -2,6 +2,8 @@
 //!
 //! A probe is a UDP datagram from one tunnel address to another, and the receiver's eBPF program echoes its payload. It
 //! tests the network path and the dataplane, not the daemon. The sender is in `dataplane/src/probes.rs`.
+//!
+//! While some of the receiver's tasks do not serve, it appends its [`WithdrawalReport`] to the reply.
 
 /// UDP destination port of probes, and source port of their replies.
 pub const PROBE_PORT: u16 = 7946;
@@ -23,13 +25,30 @@ pub const XDP_TEST_REQUEST: [u8; 8] = *b"xdp?sent";
 /// If this node receives the reply, its NIC can transmit `XDP_TX` frames.
 pub const XDP_TEST_REPLY: [u8; 8] = *b"sentxdp?";
 
+/// First two bytes of a probe whose sender accepts a [`WithdrawalReport`] in the reply. Other probes get a plain echo,
+/// because their senders would not recognize a longer reply.
+pub const ACCEPTS_REPORT: [u8; 2] = [0xd7, 0x1d];
+
+/// Size of a [`WithdrawalReport`] in bytes. A reply with a report fits the 576 bytes that every path carries (RFC 791).
+pub const REPORT_LEN: usize = size_of::<WithdrawalReport>();
+
 shared! {
+    /// The endpoints of one node that should get no new flows, in the encoding of
+    /// `dataplane/src/probes/withdrawals.rs`.
+    pub struct WithdrawalReport: 512 {
+        /// The encoded report, padded with zeros. The report is empty if the first byte is 0. Otherwise its 16-bit
+        /// words add up to zero (RFC 1071), so it does not affect the checksum of a datagram.
+        pub bytes: [[u8; 32]; 16],
+    }
+
     /// Probe state for one peer ([`crate::map::PROBED_PEERS`]).
-    pub struct ProbedPeer: 16 {
+    pub struct ProbedPeer: 528 {
         /// Secret value that this node sends as the payload of its probes to the peer, in native byte order. A third
         /// party does not know the value, and so cannot forge a reply.
         pub token: u64,
         /// Number of valid probe replies that this node has received from the peer.
         pub answers: u64,
+        /// The report in the peer's latest reply.
+        pub report: WithdrawalReport,
     }
 }

@@ -48,7 +48,9 @@ pub fn take(table: Table, owner: Owner) -> bool {
 #[inline(always)]
 pub fn admit<K: Copy>(table: Table, owner: Owner, key: &K) {
     const { assert!(size_of::<K>() <= size_of::<FlowKey>()) };
-    let Ok(Scratch { excess, .. }) = scratch::get() else { return };
+    let Ok(Scratch { excess, .. }) = scratch::get() else {
+        return;
+    };
     // SAFETY: the entry is aligned to eight bytes and starts with a field that has space for a `K`. No reference to the
     // value inside `excess` exists.
     unsafe { excess.as_ptr().cast::<K>().write(*key) };
@@ -60,7 +62,13 @@ pub fn admit<K: Copy>(table: Table, owner: Owner, key: &K) {
 /// Charges `owner` for new entries, and returns whether they need slots. Stores the owner in `excess`.
 #[inline(always)]
 fn is_excess(excess: &Shared<ExcessEntry>, table: Table, owner: Owner, entries: u64) -> bool {
-    store!(excess, allowance = AllowanceKey { owner, table: table as u32 });
+    store!(
+        excess,
+        allowance = AllowanceKey {
+            owner,
+            table: table as u32
+        }
+    );
     charge(table as u32, owner.class, owner.id, entries, WHOLE_PERIOD) == 0
 }
 
@@ -75,15 +83,24 @@ pub fn admit_flow(key: &FlowKey, flow: &Shared<Flow>) {
 #[inline(never)]
 extern "C" fn admit_new_flow(key: *const FlowKey, flow: *const Shared<Flow>) -> i32 {
     // SAFETY: the only caller, `admit_flow`, passes references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
-    let Ok(Scratch { excess, .. }) = scratch::get() else { return 1 };
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 1;
+    };
+    let Ok(Scratch { excess, .. }) = scratch::get() else {
+        return 1;
+    };
     // Any flow in the map can evict a handshake, even if it began without a SYN or came through another node.
     if table_of(flow) == Table::Requests
         && let Some(rate) = REQUEST_RATE.get(0)
     {
         rate.update(|rate| rate.count(flow.get().seen));
     }
-    if !is_excess(excess, table_of(flow), Owner::of(key, &flow.get()), entries_per_flow(flow.get().kind)) {
+    if !is_excess(
+        excess,
+        table_of(flow),
+        Owner::of(key, &flow.get()),
+        entries_per_flow(flow.get().kind),
+    ) {
         return 0;
     }
     store!(excess, key = *key);
@@ -109,7 +126,10 @@ pub fn renew_flow(key: &FlowKey, flow: &Shared<Flow>, idle: u64) {
 /// Refunds the charge for a flow that leaves its LRU map. Completed handshakes therefore cost nothing.
 #[inline(never)]
 pub fn refund_flow(key: &FlowKey, flow: &Shared<Flow>) {
-    let key = AllowanceKey { owner: Owner::of(key, &flow.get()), table: table_of(flow) as u32 };
+    let key = AllowanceKey {
+        owner: Owner::of(key, &flow.get()),
+        table: table_of(flow) as u32,
+    };
     if let Some(allowance) = ALLOWANCES.lookup(&key)
         && let Some(share) = SHARES.get(key.table)
         && let Some(cost) =
@@ -131,7 +151,12 @@ pub fn report(table: Table, owner: Owner) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn report_owner(table: u32, class: u32, id: u32) -> i32 {
-    let Some(allowance) = bucket(&AllowanceKey { owner: Owner { class, id }, table }) else { return 1 };
+    let Some(allowance) = bucket(&AllowanceKey {
+        owner: Owner { class, id },
+        table,
+    }) else {
+        return 1;
+    };
     store!(allowance, limited_at = now());
     0
 }
@@ -142,12 +167,23 @@ pub fn sender(packet: &Header) -> Owner {
     if packet.vni == INGRESS_VNI {
         return ipv6::client(packet.src);
     }
-    Owner::task(ENDPOINTS.lookup(EndpointKey { vni: packet.vni, address: packet.src }).map_or(0, |it| it.id))
+    Owner::task(
+        ENDPOINTS
+            .lookup(EndpointKey {
+                vni: packet.vni,
+                address: packet.src,
+            })
+            .map_or(0, |it| it.id),
+    )
 }
 
 #[inline(always)]
 fn table_of(flow: &Shared<Flow>) -> Table {
-    if flow.get().is_outside(true) { Table::Requests } else { Table::Opening }
+    if flow.get().is_outside(true) {
+        Table::Requests
+    } else {
+        Table::Opening
+    }
 }
 
 /// Returns the bucket for `key`. A missing bucket is created full.
@@ -164,7 +200,10 @@ fn bucket(key: &AllowanceKey) -> Option<&'static Shared<Allowance>> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn charge(table: u32, class: u32, id: u32, entries: u64, duration: u64) -> i32 {
-    let key = AllowanceKey { owner: Owner { class, id }, table };
+    let key = AllowanceKey {
+        owner: Owner { class, id },
+        table,
+    };
     let Some(share) = SHARES.get(table) else { return 1 };
     let Some(cost) = (entries * duration.min(share.get().period)).checked_div(share.get().entries) else {
         return 1;
@@ -187,7 +226,9 @@ extern "C" fn charge(table: u32, class: u32, id: u32, entries: u64, duration: u6
 #[inline(never)]
 extern "C" fn find_slot(entry: *const Shared<ExcessEntry>) -> i32 {
     // SAFETY: all callers pass a reference.
-    let Some(entry) = (unsafe { entry.as_ref() }) else { return 0 };
+    let Some(entry) = (unsafe { entry.as_ref() }) else {
+        return 0;
+    };
     store!(entry, added_at = now());
     for attempt in 0..=ACTIVE_ATTEMPTS {
         match try_slot(entry, attempt) {
@@ -215,14 +256,26 @@ const DISPLACED: u32 = 2;
 #[inline(never)]
 extern "C" fn try_slot(entry: *const Shared<ExcessEntry>, attempt: u32) -> u32 {
     // SAFETY: the only caller, `find_slot`, passes a reference.
-    let Some(entry) = (unsafe { entry.as_ref() }) else { return REPLACED };
-    let Some(share) = SHARES.get(entry.get().allowance.table) else { return REPLACED };
+    let Some(entry) = (unsafe { entry.as_ref() }) else {
+        return REPLACED;
+    };
+    let Some(share) = SHARES.get(entry.get().allowance.table) else {
+        return REPLACED;
+    };
     // SAFETY: the field is an aligned `u64` in a map value.
     let oldest = || unsafe { atomic_fetch_add(&raw mut (*share.as_ptr()).cursor, 1) };
     let number = if attempt == 0 { oldest() } else { random().into() };
-    let Some(index) = number.checked_rem(share.get().slots.into()) else { return REPLACED };
-    let Some(slot) = EXCESS_ENTRIES.get(share.get().first_slot + index as u32) else { return REPLACED };
-    let result = if slot.get().added_at == 0 { REPLACED } else { evict(slot, attempt, entry.get().added_at) };
+    let Some(index) = number.checked_rem(share.get().slots.into()) else {
+        return REPLACED;
+    };
+    let Some(slot) = EXCESS_ENTRIES.get(share.get().first_slot + index as u32) else {
+        return REPLACED;
+    };
+    let result = if slot.get().added_at == 0 {
+        REPLACED
+    } else {
+        evict(slot, attempt, entry.get().added_at)
+    };
     if result != KEPT {
         slot.set(entry.get());
     }
@@ -234,28 +287,47 @@ extern "C" fn try_slot(entry: *const Shared<ExcessEntry>, attempt: u32) -> u32 {
 #[inline(always)]
 fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
     let table = slot.get().allowance.table;
-    let if_within =
-        |time: u64, limit: u64| if now.saturating_sub(time) < limit { RECENT_ATTEMPTS } else { 0 };
+    let if_within = |time: u64, limit: u64| {
+        if now.saturating_sub(time) < limit {
+            RECENT_ATTEMPTS
+        } else {
+            0
+        }
+    };
     let outcome = |attempts: u32| if attempts == 0 { REPLACED } else { DISPLACED };
     if table == Table::Fragments as u32 {
         let attempts = if_within(slot.get().added_at, SECOND / 10);
         if attempt < attempts {
             return KEPT;
         }
-        return FRAGMENTS.remove(key_of::<FragmentKey>(slot)).map_or(REPLACED, |()| outcome(attempts));
+        return FRAGMENTS
+            .remove(key_of::<FragmentKey>(slot))
+            .map_or(REPLACED, |()| outcome(attempts));
     }
     if table == Table::Pings as u32 {
-        let attempts = PINGS.lookup(key_of::<PingKey>(slot)).map_or(0, |sent| if_within(*sent, SECOND));
+        let attempts = PINGS
+            .lookup(key_of::<PingKey>(slot))
+            .map_or(0, |sent| if_within(*sent, SECOND));
         if attempt < attempts {
             return KEPT;
         }
-        return PINGS.remove(key_of::<PingKey>(slot)).map_or(REPLACED, |()| outcome(attempts));
+        return PINGS
+            .remove(key_of::<PingKey>(slot))
+            .map_or(REPLACED, |()| outcome(attempts));
     }
-    let (map, key) =
-        (if table == Table::Requests as u32 { &REQUEST_FLOWS } else { &FLOWS_OPENING }, key_of(slot));
+    let (map, key) = (
+        if table == Table::Requests as u32 {
+            &REQUEST_FLOWS
+        } else {
+            &FLOWS_OPENING
+        },
+        key_of(slot),
+    );
     // The flow may have ended, and another owner's flow may have the same key by now.
     let is_same = |flow: &&Shared<Flow>| Owner::of(key, &flow.get()) == slot.get().allowance.owner;
-    let Some(flow) = map.lookup(key).filter(is_same) else { return REPLACED };
+    let Some(flow) = map.lookup(key).filter(is_same) else {
+        return REPLACED;
+    };
     let attempts = match flow.get().state {
         state if state == State::Closing as u8 => 0,
         state if state != State::Established as u8 => if_within(flow.get().seen, REPLY_TIME),

@@ -82,9 +82,13 @@ extern "C" fn reopens_flow(
     now: u64,
 ) -> i32 {
     // SAFETY: the pointers are valid, because the only caller, `reopens`, derives them from references.
-    let (Some(packet), Some(key)) = (unsafe { packet.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
+    let (Some(packet), Some(key)) = (unsafe { packet.as_ref() }, unsafe { key.as_ref() }) else {
+        return 0;
+    };
     // SAFETY: the pointer is valid, because the only caller, `reopens`, derives it from a reference.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let opening = flow.get().state < State::Established as u8;
     let over =
         flow.get().is_over() || (flow.get().state == State::Closing as u8 && !flow.get().is_outside(true));
@@ -124,7 +128,12 @@ struct Segment {
 impl Segment {
     #[inline(always)]
     fn new(packet: &Packet, forward: bool) -> Self {
-        Self { forward: forward.into(), flags: packet.flags.into(), seq: packet.seq, ack: packet.ack }
+        Self {
+            forward: forward.into(),
+            flags: packet.flags.into(),
+            seq: packet.seq,
+            ack: packet.ack,
+        }
     }
 
     #[inline(always)]
@@ -167,9 +176,13 @@ extern "C" fn touch_flow(
     segment: *const Segment,
 ) -> i32 {
     // SAFETY: the pointers are valid, because the only caller, `touch`, creates them from references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 1;
+    };
     // SAFETY: `segment` is valid, because the only caller, `touch`, passes a pointer to its own local variable.
-    let Some(segment) = (unsafe { segment.as_ref() }) else { return 1 };
+    let Some(segment) = (unsafe { segment.as_ref() }) else {
+        return 1;
+    };
     let later = since(flow.get().seen, now) >= SECOND;
     if later {
         allowances::renew_flow(key, flow, since(flow.get().seen, now));
@@ -186,7 +199,11 @@ extern "C" fn touch_flow(
         return 1;
     }
     // A UDP stream in which only the responder sends never becomes established, but must not be evicted either.
-    let settled = if segment.is_forward() { State::Established } else { State::Replied };
+    let settled = if segment.is_forward() {
+        State::Established
+    } else {
+        State::Replied
+    };
     if later && key.protocol == UDP && flow.get().state >= settled as u8 {
         promote(key, flow);
         return 0;
@@ -253,7 +270,11 @@ fn may_finish(flow: &Shared<Flow>, segment: &Segment) -> bool {
 /// proof, because the RST may be spoofed.
 #[inline(always)]
 fn restart_handshake(key: &FlowKey, flow: &Shared<Flow>, segment: &Segment) {
-    store!(flow, state = State::Replied as u8, flags = flow.get().flags & !(ENDING | REFUSED));
+    store!(
+        flow,
+        state = State::Replied as u8,
+        flags = flow.get().flags & !(ENDING | REFUSED)
+    );
     if let Some(other) = find(&flow.get().partner(key.protocol)) {
         store!(other, flags = flow.get().flags);
         record_reply(other, segment);
@@ -265,7 +286,15 @@ fn restart_handshake(key: &FlowKey, flow: &Shared<Flow>, segment: &Segment) {
 #[inline(always)]
 fn finish(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, segment: &Segment, now: u64) {
     if segment.has(FIN) {
-        store!(flow, flags = flow.get().flags | if segment.is_forward() { FIN_FORWARD } else { FIN_REVERSE });
+        store!(
+            flow,
+            flags = flow.get().flags
+                | if segment.is_forward() {
+                    FIN_FORWARD
+                } else {
+                    FIN_REVERSE
+                }
+        );
     }
     let over = segment.has(RST) || flow.get().is_finished();
     let closes = over && flow.get().state != State::Closing as u8;
@@ -275,7 +304,11 @@ fn finish(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, segment: &Segment, now: 
         } else if flow.get().state == State::Opening as u8 && !segment.is_forward() && segment.has(ACK) {
             store!(flow, flags = flow.get().flags | REFUSED);
         }
-        store!(flow, state = State::Closing as u8, flags = flow.get().flags | RESET_OUTSIDE);
+        store!(
+            flow,
+            state = State::Closing as u8,
+            flags = flow.get().flags | RESET_OUTSIDE
+        );
     }
     if flow.get().is_finished() || (segment.has(RST) && !flow.get().is_outside(segment.is_forward())) {
         store!(flow, flags = flow.get().flags & !RESET_OUTSIDE);
@@ -284,7 +317,11 @@ fn finish(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, segment: &Segment, now: 
         return;
     }
     if closes {
-        let event = if flow.get().flags & REFUSED == 0 { Event::Closed } else { Event::Refused };
+        let event = if flow.get().flags & REFUSED == 0 {
+            Event::Closed
+        } else {
+            Event::Refused
+        };
         record(skb, event, key, flow, now);
     }
     if let Some(other) = find(&flow.get().partner(key.protocol)) {
@@ -378,7 +415,11 @@ pub fn forget(key: &FlowKey, flow: &Shared<Flow>) {
 #[inline(always)]
 pub fn new_flow() -> Result<&'static Shared<Flow>, DropReason> {
     let flow = &scratch::get()?.flow;
-    flow.set(Flow { state: State::Opening as u8, direction: Direction::Forward as u8, ..Flow::default() });
+    flow.set(Flow {
+        state: State::Opening as u8,
+        direction: Direction::Forward as u8,
+        ..Flow::default()
+    });
     Ok(flow)
 }
 
@@ -457,13 +498,21 @@ extern "C" fn try_source_port(
     attempt: u32,
 ) -> i32 {
     // SAFETY: the only caller, `open_flow`, passes references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 1;
+    };
     if flow.get().kind == Kind::Egress as u8 {
         if !egress_ports::propose(Skb(skb), key, flow, attempt) {
             return EXISTS;
         }
     } else if attempt > 0 {
-        store!(flow, rewrite = Tuple { sport: candidate_source_port(key, attempt), ..flow.get().rewrite });
+        store!(
+            flow,
+            rewrite = Tuple {
+                sport: candidate_source_port(key, attempt),
+                ..flow.get().rewrite
+            }
+        );
     }
     let result = claim(key, flow, now, attempt);
     if result == CREATED && key.protocol == UDP && flow.get().kind == Kind::Egress as u8 {
@@ -485,9 +534,16 @@ extern "C" fn try_source_port(
 /// normally meets that condition.
 #[inline(always)]
 fn candidate_source_port(key: &FlowKey, attempt: u32) -> Be16 {
-    let number =
-        if attempt < FIRST_REUSE_ATTEMPT { mix(hash(&key.tuple).wrapping_add(attempt)) } else { random() };
-    let from = if attempt < FIRST_WIDE_ATTEMPT { HIGH_RANGE_START } else { WIDE_RANGE_START };
+    let number = if attempt < FIRST_REUSE_ATTEMPT {
+        mix(hash(&key.tuple).wrapping_add(attempt))
+    } else {
+        random()
+    };
+    let from = if attempt < FIRST_WIDE_ATTEMPT {
+        HIGH_RANGE_START
+    } else {
+        WIDE_RANGE_START
+    };
     Be16::new((from + number % (0x1_0000 - from)) as u16)
 }
 
@@ -509,7 +565,9 @@ fn was_reset(flow: &Shared<Flow>) -> bool {
 #[inline(never)]
 extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, attempt: u32) -> i32 {
     // SAFETY: the only caller, `try_source_port`, passes references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 1;
+    };
     let partner = flow.get().partner(key.protocol);
     if let Some(other) = find(&partner) {
         let own = other.get().rewrite == key.tuple.reversed() && other.get().partner_vni == key.vni;
@@ -528,7 +586,9 @@ extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, at
         }
         remove_pair(&partner, other);
     }
-    let Some(mirrored) = mirror(key, flow) else { return 1 };
+    let Some(mirrored) = mirror(key, flow) else {
+        return 1;
+    };
     match opening(flow.get().kind).insert(&partner, mirrored, u64::from(BPF_NOEXIST)) {
         Ok(()) => CREATED,
         Err(error) => error,
@@ -539,7 +599,10 @@ extern "C" fn claim(key: *const FlowKey, flow: *const Shared<Flow>, now: u64, at
 /// direction. If the insertion fails, this function removes that reply entry.
 #[inline(always)]
 fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
-    if opening(flow.get().kind).insert(key, flow, u64::from(BPF_ANY)).is_err() {
+    if opening(flow.get().kind)
+        .insert(key, flow, u64::from(BPF_ANY))
+        .is_err()
+    {
         forget(key, flow);
         count(skb, Path::Stateless);
         return;
@@ -552,8 +615,13 @@ fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
 /// entry, in which case the flow stays untracked.
 #[inline(never)]
 pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u32, now: u64) {
-    let Ok(Scratch { flow, .. }) = scratch::get() else { return };
-    flow.set(Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) });
+    let Ok(Scratch { flow, .. }) = scratch::get() else {
+        return;
+    };
+    flow.set(Flow {
+        number: packet.ack,
+        ..Flow::remote(key, backend, service, now)
+    });
     ends::set_ends(key, flow);
     allowances::admit_flow(key, flow);
     let _ = opening(Kind::Remote as u8).insert(key, flow, u64::from(BPF_ANY));

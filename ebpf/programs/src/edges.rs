@@ -44,7 +44,9 @@ const IPV6_TCP_AT: u32 = 54;
 static ZERO: EdgeCounters = EdgeCounters {
     counts: [0; COUNTERS],
     latency: [[0; STEPS]; OCTAVES],
-    address: Address { words: [Be32::ZERO; 4] },
+    address: Address {
+        words: [Be32::ZERO; 4],
+    },
 };
 static NO_TRAFFIC: TaskCounters = TaskCounters { counts: [0; 3] };
 
@@ -107,7 +109,13 @@ extern "C" fn observe_packet(
     }
     count_payload(Skb(skb), observed, header.payload());
     if header.flags & (SYN | FIN | RST) != 0 && flow.get().direction == Direction::Reverse as u8 {
-        count_target_flags(skb, header, observed, flow.get().state.into(), flow.get().flags.into());
+        count_target_flags(
+            skb,
+            header,
+            observed,
+            flow.get().state.into(),
+            flow.get().flags.into(),
+        );
     } else if header.flags & (FIN | RST) != 0 {
         count_abandoned(header, observed, flow);
     }
@@ -141,7 +149,11 @@ fn identify(observed: &Shared<ObservedFlow>, key: &FlowKey, flow: &Shared<Flow>)
         store!(edge, caller = caller.workload);
     }
     if flow.get().kind == Kind::Egress as u8 {
-        store!(edge, kind = Target::Address as u32, target = observed.get().flow.tuple.dst.get().into());
+        store!(
+            edge,
+            kind = Target::Address as u32,
+            target = observed.get().flow.tuple.dst.get().into()
+        );
         return Some(());
     }
     let target = ENDPOINTS_BY_ID.lookup(flow.get().backend)?;
@@ -172,11 +184,17 @@ fn count_caller_handshake(header: &Header, observed: &Shared<ObservedFlow>, flow
     if is_first && header.is_mid_stream() && flow.get().is_proven_by(header.ack) {
         store!(flow, next_forward = header.seq);
         let started = flow.get().sent_at;
-        let Some(counters) = counters(edge_of(observed), true) else { return };
+        let Some(counters) = counters(edge_of(observed), true) else {
+            return;
+        };
         add(counters, Counter::Opened as usize, 1);
         count_for_task(flow, TaskCounter::Opened);
         if started != 0 {
-            add(counters, Counter::HandshakeMicros as usize, elapsed(started).into());
+            add(
+                counters,
+                Counter::HandshakeMicros as usize,
+                elapsed(started).into(),
+            );
         }
     }
 }
@@ -207,8 +225,12 @@ fn count_for_task(flow: &Shared<Flow>, counter: TaskCounter) -> Option<()> {
         return None;
     }
     // SAFETY: `Shared` is transparent, and the helpers only read the key and the value.
-    let (task, zero) =
-        unsafe { (&(*flow.as_ptr()).backend, &*(&raw const NO_TRAFFIC).cast::<Shared<TaskCounters>>()) };
+    let (task, zero) = unsafe {
+        (
+            &(*flow.as_ptr()).backend,
+            &*(&raw const NO_TRAFFIC).cast::<Shared<TaskCounters>>(),
+        )
+    };
     let counters = if let Some(counters) = TASK_TRAFFIC.lookup(task) {
         counters
     } else {
@@ -233,7 +255,9 @@ extern "C" fn count_target_flags(
     flags: u32,
 ) -> i32 {
     // SAFETY: the only caller, `observe_packet`, passes references.
-    let (Some(header), Some(observed)) = (unsafe { (header.as_ref(), observed.as_ref()) }) else { return 1 };
+    let (Some(header), Some(observed)) = (unsafe { (header.as_ref(), observed.as_ref()) }) else {
+        return 1;
+    };
     if state == State::Opening as u32 && header.flags & RST != 0 {
         // Count a refusal only if the RST has the ACK flag, which shows that it answers a SYN. Skip an RST sent by
         // network policy, because the denying node has already counted it.
@@ -242,10 +266,16 @@ extern "C" fn count_target_flags(
         }
         return 0;
     }
-    let Some(flow) = forward_entry(observed) else { return 1 };
+    let Some(flow) = forward_entry(observed) else {
+        return 1;
+    };
     if state != State::Established as u32 {
         if header.flags & SYN != 0 {
-            store!(flow, next_reverse = header.seq.wrapping_add(1), answered = header.ack & ANSWERED_ACK);
+            store!(
+                flow,
+                next_reverse = header.seq.wrapping_add(1),
+                answered = header.ack & ANSWERED_ACK
+            );
         }
         return 0;
     }
@@ -259,7 +289,11 @@ extern "C" fn count_target_flags(
     if (is_aborted || header.flags & RST != 0)
         && let Some(counters) = counters(edge_of(observed), true)
     {
-        add(counters, Counter::Reset as usize, u64::from(header.flags & RST != 0));
+        add(
+            counters,
+            Counter::Reset as usize,
+            u64::from(header.flags & RST != 0),
+        );
         if is_aborted {
             store!(flow, sent_at = 0);
             add(counters, Counter::Aborted as usize, 1);
@@ -292,23 +326,39 @@ extern "C" fn observe_payload(
     length: u32,
 ) -> i32 {
     // SAFETY: the only caller, `count_payload`, passes a reference.
-    let Some(observed) = (unsafe { observed.as_ref() }) else { return 1 };
+    let Some(observed) = (unsafe { observed.as_ref() }) else {
+        return 1;
+    };
     let is_forward = observed.get().direction == Direction::Forward as u32;
     if observed.get().flow.protocol != TCP {
-        let counter = if is_forward { Counter::Sent } else { Counter::Received };
+        let counter = if is_forward {
+            Counter::Sent
+        } else {
+            Counter::Received
+        };
         add_to_edge(observed, !is_forward, counter, length);
         return 0;
     }
     // Ignore data before the handshake has completed, because its sender may be spoofed.
-    let Some(flow) = forward_entry(observed) else { return 1 };
+    let Some(flow) = forward_entry(observed) else {
+        return 1;
+    };
     if flow.get().next_forward == 0 && flow.get().state < State::Established as u8 {
         return 1;
     }
-    let Some(counters) = counters(edge_of(observed), true) else { return 1 };
+    let Some(counters) = counters(edge_of(observed), true) else {
+        return 1;
+    };
     let skb = Skb(skb);
-    let Some([s0, s1, s2, s3]) = tcp_field::<{ TCP_AT + 4 }, 4>(skb) else { return 1 };
+    let Some([s0, s1, s2, s3]) = tcp_field::<{ TCP_AT + 4 }, 4>(skb) else {
+        return 1;
+    };
     let end = u32::from_be_bytes([s0, s1, s2, s3]).wrapping_add(length);
-    let next = if is_forward { flow.get().next_forward } else { flow.get().next_reverse };
+    let next = if is_forward {
+        flow.get().next_forward
+    } else {
+        flow.get().next_reverse
+    };
     let is_new = next == 0 || end.wrapping_sub(next).cast_signed() > 0;
     if !is_new {
         add(counters, Counter::Retransmitted as usize, 1);
@@ -332,7 +382,11 @@ extern "C" fn observe_payload(
 
 #[inline(always)]
 fn tcp_offset(skb: Skb) -> u32 {
-    if skb.ether_type() == ETH_IPV6.to_be() { IPV6_TCP_AT } else { TCP_AT as u32 }
+    if skb.ether_type() == ETH_IPV6.to_be() {
+        IPV6_TCP_AT
+    } else {
+        TCP_AT as u32
+    }
 }
 
 /// Reads `N` bytes of the TCP header. `AT` is their offset in an IPv4 frame.
@@ -367,8 +421,22 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     if ack == flow.get().answered & ANSWERED_ACK {
         return None;
     }
-    let Some([b'H', b'T', b'T', b'P', b'/', b'1', b'.', _, b' ', class @ b'1'..=b'5', _, last]) =
-        skb.load(tcp_offset(skb) + u32::from(offset >> 4) * 4)
+    let Some(
+        [
+            b'H',
+            b'T',
+            b'T',
+            b'P',
+            b'/',
+            b'1',
+            b'.',
+            _,
+            b' ',
+            class @ b'1'..=b'5',
+            _,
+            last,
+        ],
+    ) = skb.load(tcp_offset(skb) + u32::from(offset >> 4) * 4)
     else {
         store!(flow, answered = flow.get().answered | IS_OPAQUE);
         return None;
@@ -380,7 +448,11 @@ fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>
     }
     let protocol = if class == b'1' { IS_OPAQUE } else { IS_HTTP };
     store!(flow, answered = flow.get().answered & HAS_FAILED | protocol | ack);
-    add(counters, opaque(Counter::Status as usize + usize::from(class - b'1')), 1);
+    add(
+        counters,
+        opaque(Counter::Status as usize + usize::from(class - b'1')),
+        1,
+    );
     if class == b'5' {
         count_failure(counters, flow);
         count_for_task(flow, TaskCounter::ServerErrors);
@@ -409,7 +481,11 @@ fn count_failure(counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) {
 /// recorded it.
 #[inline(always)]
 fn elapsed(start: u32) -> u32 {
-    microseconds().wrapping_sub(start).cast_signed().max(0).cast_unsigned()
+    microseconds()
+        .wrapping_sub(start)
+        .cast_signed()
+        .max(0)
+        .cast_unsigned()
 }
 
 /// Counts a held connection attempt that its backend has refused.
@@ -437,7 +513,9 @@ extern "C" fn observe_rejection(header: *const Header, reason: u32) -> i32 {
         NoBackend, NoEndpoint, NoRoute, NoSourcePort, PolicyAllow, PolicyClients, PolicyEgress, PublishedOnly,
     };
     // SAFETY: the only caller, `count_rejected`, passes a reference.
-    let (Some(header), Ok(scratch)) = (unsafe { header.as_ref() }, scratch::get()) else { return 1 };
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_ref() }, scratch::get()) else {
+        return 1;
+    };
     let is = |other: DropReason| reason == other as u32;
     let counter = if is(PolicyAllow) || is(PolicyClients) || is(PolicyEgress) {
         Counter::Denied
@@ -459,26 +537,49 @@ extern "C" fn observe_rejection(header: *const Header, reason: u32) -> i32 {
 /// the published port is unknown.
 #[inline(always)]
 fn identify_rejected(edge: &Shared<EdgeKey>, header: &Header) -> Option<()> {
-    store!(edge, protocol = header.protocol.into(), kind = Target::Frontend as u32);
+    store!(
+        edge,
+        protocol = header.protocol.into(),
+        kind = Target::Frontend as u32
+    );
     if header.vni == INGRESS_VNI {
         let (address, port) = (CONFIG.get(0)?.data_path_addr, header.tuple.dport);
-        let frontend =
-            PUBLISHED_PORTS.lookup(PublishedKey { address, port, protocol: header.protocol, reserved: 0 })?;
-        store!(edge, caller = OUTSIDE, target = frontend.service.into(), port = frontend.target_port.get());
+        let frontend = PUBLISHED_PORTS.lookup(PublishedKey {
+            address,
+            port,
+            protocol: header.protocol,
+            reserved: 0,
+        })?;
+        store!(
+            edge,
+            caller = OUTSIDE,
+            target = frontend.service.into(),
+            port = frontend.target_port.get()
+        );
         return Some(());
     }
-    let caller = ENDPOINTS.lookup(EndpointKey { vni: header.vni, address: header.src })?;
+    let caller = ENDPOINTS.lookup(EndpointKey {
+        vni: header.vni,
+        address: header.src,
+    })?;
     if caller.id >= GATEWAY_ENDPOINTS {
         return None;
     }
     store!(edge, caller = caller.workload, port = header.tuple.dport.get());
-    let destination = EndpointKey { vni: header.vni, address: header.dst };
+    let destination = EndpointKey {
+        vni: header.vni,
+        address: header.dst,
+    };
     if let Some(vip) = VIPS.lookup(&destination) {
         store!(edge, target = vip.service.into());
     } else if let Some(task) = ENDPOINTS.lookup(&destination) {
         store!(edge, kind = Target::Workload as u32, target = task.workload);
     } else {
-        store!(edge, kind = Target::Address as u32, target = header.dst.get().into());
+        store!(
+            edge,
+            kind = Target::Address as u32,
+            target = header.dst.get().into()
+        );
     }
     Some(())
 }
@@ -528,7 +629,9 @@ fn counters(key: &Shared<EdgeKey>, is_answered: bool) -> Option<&'static Shared<
 #[inline(never)]
 extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 {
     // SAFETY: the only caller, `counters`, passes a reference.
-    let (Some(key), Ok(scratch)) = (unsafe { key.as_ref() }, scratch::get()) else { return 1 };
+    let (Some(key), Ok(scratch)) = (unsafe { key.as_ref() }, scratch::get()) else {
+        return 1;
+    };
     let created = &scratch.edge;
     created.set(key.get());
     // SAFETY: nothing writes to `key` during the lookup.
@@ -547,7 +650,9 @@ extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 
         let _ = EDGE_QUOTAS.insert(&key.caller, Shared::new(EdgeUsage::default()), BPF_NOEXIST.into());
     }
     let quota = Quota::of(key, is_answered != 0);
-    let Some(usage) = EDGE_QUOTAS.lookup(&key.caller) else { return 1 };
+    let Some(usage) = EDGE_QUOTAS.lookup(&key.caller) else {
+        return 1;
+    };
     // SAFETY: the index is below the array's length. Concurrent increments can be lost; the daemon recounts
     // periodically.
     let used = unsafe { &*(&raw const (*usage.as_ptr()).edges[quota as usize]).cast::<Shared<u32>>() };
@@ -556,10 +661,21 @@ extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 
     if used.get() < quota.limit() && usage.get().edges[later as usize] < later.limit() {
         used.set(used.get() + 1);
     } else {
-        store!(created, kind = Target::Other as u32, target = 0, port = 0, protocol = 0);
+        store!(
+            created,
+            kind = Target::Other as u32,
+            target = 0,
+            port = 0,
+            protocol = 0
+        );
     }
     // SAFETY: `Shared` is transparent, the helper only reads the value, and nothing writes to `created` any more.
-    let (key, zero) = unsafe { (&*created.as_ptr(), &*(&raw const ZERO).cast::<Shared<EdgeCounters>>()) };
+    let (key, zero) = unsafe {
+        (
+            &*created.as_ptr(),
+            &*(&raw const ZERO).cast::<Shared<EdgeCounters>>(),
+        )
+    };
     if EDGES.get_ptr(key).is_none() {
         let _ = EDGES.insert(key, zero, BPF_NOEXIST.into());
     }

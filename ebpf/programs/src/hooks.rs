@@ -16,7 +16,10 @@
 //!
 //! aya's macros wrap each entry point in another function. The large entry points are `#[inline(always)]`, because the
 //! wrapper's frame would otherwise cost 32 bytes of stack.
-#![expect(clippy::needless_pass_by_value, reason = "aya's macros define the signatures of the entry points")]
+#![expect(
+    clippy::needless_pass_by_value,
+    reason = "aya's macros define the signatures of the entry points"
+)]
 
 mod egress;
 mod fabric;
@@ -158,7 +161,11 @@ pub fn uplink_egress(ctx: TcContext) -> i32 {
 /// such an uplink.
 #[classifier]
 pub fn ip_uplink_ingress(ctx: TcContext) -> i32 {
-    if Skb(ctx.skb.skb).add_ethernet_header().is_ok() { TC_ACT_UNSPEC } else { TC_ACT_OK }
+    if Skb(ctx.skb.skb).add_ethernet_header().is_ok() {
+        TC_ACT_UNSPEC
+    } else {
+        TC_ACT_OK
+    }
 }
 
 /// Equivalent of [`uplink_egress`] for an uplink without Ethernet headers.
@@ -207,10 +214,20 @@ pub fn policy_verdict(ctx: TcContext) -> i32 {
     }
     // SAFETY: nothing writes to the query any more.
     let query = unsafe { &*query.as_ptr() };
-    addresses.source.set(Known { full: query.ends.outside, short: query.src });
-    addresses.node.set(Known { full: query.ends.node, short: query.dst });
+    addresses.source.set(Known {
+        full: query.ends.outside,
+        short: query.src,
+    });
+    addresses.node.set(Known {
+        full: query.ends.node,
+        short: query.dst,
+    });
     addresses.destination.set(addresses.node.get());
-    let tuple = Tuple { dst: query.dst, dport: Be16::new(query.port), ..Tuple::default() };
+    let tuple = Tuple {
+        dst: query.dst,
+        dport: Be16::new(query.port),
+        ..Tuple::default()
+    };
     let to_host = egress::is_to_host(skb, &FlowKey::new(0, tuple, query.protocol as u8));
     policy::answer(query, to_host).cast_signed()
 }
@@ -227,7 +244,11 @@ pub fn expire_flows(ctx: TcContext) -> i32 {
 /// attaches this program only while it replaces the conntrack maps (`dataplane/src/bpf/takeover.rs`).
 #[classifier]
 pub fn pause(_: TcContext) -> i32 {
-    if PAUSED_UNTIL.get(0).is_some_and(|until| now() < *until) { TC_ACT_SHOT } else { TC_ACT_UNSPEC }
+    if PAUSED_UNTIL.get(0).is_some_and(|until| now() < *until) {
+        TC_ACT_SHOT
+    } else {
+        TC_ACT_UNSPEC
+    }
 }
 
 /// Simulates packet loss and network partitions in a test cluster. Attached at tc egress of each port of the bridge

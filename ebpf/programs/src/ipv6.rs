@@ -46,7 +46,10 @@ pub fn addresses() -> Option<&'static Addresses> {
 /// Returns the cluster's settings, or `None` if IPv6 is off.
 #[inline(always)]
 pub fn settings() -> Option<&'static Settings> {
-    CONFIG.get(0).map(|config| &config.ipv6).filter(|settings| settings.is_enabled())
+    CONFIG
+        .get(0)
+        .map(|config| &config.ipv6)
+        .filter(|settings| settings.is_enabled())
 }
 
 /// Returns the full address in `known`.
@@ -70,7 +73,9 @@ pub fn shorten(known: &Shared<Known>, may_be_task: bool) -> Be32 {
 #[inline(never)]
 extern "C" fn shorten_address(known: *const Shared<Known>, may_be_task: u32) -> u32 {
     // SAFETY: the only caller, `shorten`, passes a reference.
-    let (Some(known), Some(config)) = (unsafe { known.as_ref() }, CONFIG.get(0)) else { return 0 };
+    let (Some(known), Some(config)) = (unsafe { known.as_ref() }, CONFIG.get(0)) else {
+        return 0;
+    };
     let short = config.ipv6.shorten(full(known));
     let is_forged = may_be_task == 0 && short != TASK_CLIENT && config.ipv6.is_inside(full(known));
     store!(known, short = if is_forged { Be32::ZERO } else { short });
@@ -80,7 +85,9 @@ extern "C" fn shorten_address(known: *const Shared<Known>, may_be_task: u32) -> 
 /// Makes `address` the node's address for NAT, and returns its handle.
 #[inline(always)]
 pub fn set_node(address: &Address) -> Be32 {
-    let Some(Addresses { node, .. }) = addresses() else { return Be32::ZERO };
+    let Some(Addresses { node, .. }) = addresses() else {
+        return Be32::ZERO;
+    };
     store!(node, full = *address);
     shorten(node, false)
 }
@@ -88,7 +95,12 @@ pub fn set_node(address: &Address) -> Be32 {
 /// Returns the full form of an address of the current packet or its flow. The next call may overwrite the result.
 #[inline(always)]
 pub fn widen(short: Be32) -> Option<&'static Address> {
-    let Addresses { source, destination, node, inside } = addresses()?;
+    let Addresses {
+        source,
+        destination,
+        node,
+        inside,
+    } = addresses()?;
     let known = if !is_handle(short) {
         store!(inside, full = settings()?.task_address(short));
         inside
@@ -119,12 +131,18 @@ pub fn client(short: Be32) -> Owner {
 /// Returns the IPv4 address whose restrictions apply to the destination `short` ([`Address::restricted_as`]).
 #[inline(always)]
 pub fn restricted_as(short: Be32) -> Be32 {
-    if is_handle(short) { Be32::from_raw(restricting_address(short.raw())) } else { short }
+    if is_handle(short) {
+        Be32::from_raw(restricting_address(short.raw()))
+    } else {
+        short
+    }
 }
 
 /// Implements [`restricted_as`] as a BPF global function.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn restricting_address(short: u32) -> u32 {
-    widen(Be32::from_raw(short)).and_then(Address::restricted_as).map_or(short, Be32::raw)
+    widen(Be32::from_raw(short))
+        .and_then(Address::restricted_as)
+        .map_or(short, Be32::raw)
 }

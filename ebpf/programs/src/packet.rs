@@ -207,7 +207,12 @@ impl Header {
             vni,
             src: any,
             dst: any,
-            tuple: Tuple { src: any, dst: any, sport: Be16::ZERO, dport: Be16::ZERO },
+            tuple: Tuple {
+                src: any,
+                dst: any,
+                sport: Be16::ZERO,
+                dport: Be16::ZERO,
+            },
             l4: vni,
             seq: 0,
             ack: 0,
@@ -236,7 +241,11 @@ impl Header {
     /// Returns the length of the transport payload in bytes.
     #[inline(always)]
     pub fn payload(&self) -> u32 {
-        let transport = if self.kind == PacketKind::Fragment { 0 } else { self.tcp_len.max(8) };
+        let transport = if self.kind == PacketKind::Fragment {
+            0
+        } else {
+            self.tcp_len.max(8)
+        };
         (u32::from(self.total) + ETH_LEN).saturating_sub(self.l4 + u32::from(transport))
     }
 
@@ -292,7 +301,10 @@ impl<'a> Packet<'a> {
 
     #[inline(always)]
     fn read_translatable_ip(&mut self) -> Result<(), DropReason> {
-        let ip = self.skb.peek::<{ ETH_LEN as usize }, 20>().ok_or(DropReason::Runt)?;
+        let ip = self
+            .skb
+            .peek::<{ ETH_LEN as usize }, 20>()
+            .ok_or(DropReason::Runt)?;
         let header = u32::from(ip[0] & 0x0f) * 4;
         if ip[0] >> 4 != 4 || header < IP_LEN {
             return Err(DropReason::BadIpHeader);
@@ -334,7 +346,11 @@ impl<'a> Packet<'a> {
     /// Returns the ICMP type that corresponds to the type `kind` in this packet.
     #[inline(always)]
     fn icmp_type(&self, kind: u8) -> u8 {
-        if self.is_ipv6() { ipv6::icmp_type(kind) } else { kind }
+        if self.is_ipv6() {
+            ipv6::icmp_type(kind)
+        } else {
+            kind
+        }
     }
 
     /// Returns whether the packet is an IP fragment, including a first fragment.
@@ -381,7 +397,11 @@ impl<'a> Packet<'a> {
     /// Parses the transport header. Fails with `BadTransport` if it is truncated or invalid.
     #[inline(always)]
     pub fn read_transport(&mut self) -> Result<(), DropReason> {
-        if read_transport(self.skb.0, self.header) == 0 { Ok(()) } else { Err(DropReason::BadTransport) }
+        if read_transport(self.skb.0, self.header) == 0 {
+            Ok(())
+        } else {
+            Err(DropReason::BadTransport)
+        }
     }
 
     #[inline(always)]
@@ -402,7 +422,11 @@ impl<'a> Packet<'a> {
     #[inline(always)]
     fn read_tcp(&mut self) -> Result<(), DropReason> {
         let plain = self.l4 == ETH_LEN + IP_LEN;
-        let tcp = if plain { self.skb.peek::<PLAIN_L4, 14>() } else { self.skb.load(self.l4) };
+        let tcp = if plain {
+            self.skb.peek::<PLAIN_L4, 14>()
+        } else {
+            self.skb.load(self.l4)
+        };
         let tcp = tcp.ok_or(DropReason::BadTransport)?;
         self.tcp_len = (tcp[12] >> 4) * 4;
         if self.tcp_len < 20 || u32::from(self.tcp_len) > self.rest() {
@@ -481,7 +505,11 @@ impl<'a> Packet<'a> {
         let about = Tuple {
             src: address([inner[12], inner[13], inner[14], inner[15]]),
             dst: address([inner[16], inner[17], inner[18], inner[19]]),
-            sport: port(if ping { [inner[24], inner[25]] } else { [inner[20], inner[21]] }),
+            sport: port(if ping {
+                [inner[24], inner[25]]
+            } else {
+                [inner[20], inner[21]]
+            }),
             dport: port(if ping { [0; 2] } else { [inner[22], inner[23]] }),
         };
         if is_handle(about.src) || is_handle(about.dst) {
@@ -508,7 +536,10 @@ impl<'a> Packet<'a> {
     #[inline(always)]
     fn remember_ports(&self) {
         allowances::admit(Table::Fragments, allowances::sender(self), &self.fragment_key());
-        let ports = FragmentPorts { sport: self.tuple.sport, dport: self.tuple.dport };
+        let ports = FragmentPorts {
+            sport: self.tuple.sport,
+            dport: self.tuple.dport,
+        };
         // Store the ports from this first fragment, because the later fragments have no transport header. If the insert
         // fails, the later fragments are dropped and counted as drops, so the error can be ignored.
         let _ = FRAGMENTS.insert(self.fragment_key(), ports, 0);
@@ -539,7 +570,9 @@ impl<'a> Packet<'a> {
 #[inline(never)]
 extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: `header` is valid, because the only caller, `Packet::read_transport`, creates it from a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     i32::from(Packet::new(Skb(skb), header).read_rest().is_err())
 }
 
@@ -549,7 +582,9 @@ extern "C" fn read_transport(skb: *mut __sk_buff, header: *mut Header) -> i32 {
 #[inline(never)]
 extern "C" fn read_echo(skb: *mut __sk_buff, header: *mut Header, expected: u32) -> i32 {
     // SAFETY: `header` is valid, because the only caller, `Packet::read_echo`, creates it from a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     let mut packet = Packet::new(Skb(skb), header);
     if !packet.is_head() {
         packet.recall_ports();

@@ -62,7 +62,11 @@ impl Role {
     #[inline(always)]
     pub fn of_request(packet: &Header, is_tracked: bool) -> Self {
         let opens = packet.can_start_flow() || packet.kind == PacketKind::EchoRequest;
-        if opens && (!is_tracked || packet.is_syn()) { Self::Opening } else { Self::Request }
+        if opens && (!is_tracked || packet.is_syn()) {
+            Self::Opening
+        } else {
+            Self::Request
+        }
     }
 }
 
@@ -81,16 +85,31 @@ pub fn check_caller(packet: &mut Packet, policy: u64, caller: u32, role: Role) -
 #[inline(never)]
 extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role: u32) -> u32 {
     // SAFETY: the only caller, `check_caller`, passes a reference.
-    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else { return DENIED };
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else {
+        return DENIED;
+    };
     if header.protocol == ICMP && header.kind != PacketKind::EchoRequest {
-        let sent = PINGS.lookup(PingKey { policy, target: caller, reserved: 0 });
+        let sent = PINGS.lookup(PingKey {
+            policy,
+            target: caller,
+            reserved: 0,
+        });
         if sent.is_some_and(|sent| now().saturating_sub(*sent) < PING_TIMEOUT) {
             return UNRESTRICTED;
         }
     }
-    let port = if role == Role::Reply as u32 { header.tuple.sport } else { header.tuple.dport };
-    let verdict =
-        caller_verdict(&scratch.rule, policy, ENDPOINTS_BY_ID.lookup(caller), port.get(), header.protocol);
+    let port = if role == Role::Reply as u32 {
+        header.tuple.sport
+    } else {
+        header.tuple.dport
+    };
+    let verdict = caller_verdict(
+        &scratch.rule,
+        policy,
+        ENDPOINTS_BY_ID.lookup(caller),
+        port.get(),
+        header.protocol,
+    );
     report(header, policy, Scope::Allow, verdict, role)
 }
 
@@ -99,7 +118,13 @@ extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role:
 pub fn denies_caller(policy: u64, caller: u32, port: Be16) -> bool {
     let Ok(scratch) = scratch::get() else { return true };
     policy != 0
-        && caller_verdict(&scratch.rule, policy, ENDPOINTS_BY_ID.lookup(caller), port.get(), TCP) == DENIED
+        && caller_verdict(
+            &scratch.rule,
+            policy,
+            ENDPOINTS_BY_ID.lookup(caller),
+            port.get(),
+            TCP,
+        ) == DENIED
 }
 
 /// Returns the verdict of `mesh.allow`. If `caller` is `None`, only the rules that apply to every caller can match.
@@ -125,8 +150,18 @@ fn caller_verdict(
 /// the service of the endpoint `sender`.
 #[inline(never)]
 pub fn note_ping(policy: u64, sender: u32, target: u32) {
-    let (key, now) = (PingKey { policy, target, reserved: 0 }, now());
-    if PINGS.lookup(&key).is_none_or(|sent| now.saturating_sub(*sent) >= SECOND) {
+    let (key, now) = (
+        PingKey {
+            policy,
+            target,
+            reserved: 0,
+        },
+        now(),
+    );
+    if PINGS
+        .lookup(&key)
+        .is_none_or(|sent| now.saturating_sub(*sent) >= SECOND)
+    {
         allowances::admit(Table::Pings, Owner::task(sender), &key);
         let _ = PINGS.insert(&key, now, 0);
     }
@@ -163,7 +198,11 @@ extern "C" fn enforce_clients(header: *mut Header, policy: u64, port: u32, reque
     let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else {
         return Scope::Clients as u32;
     };
-    let client = if role == Role::Reply as u32 { header.tuple.dst } else { header.tuple.src };
+    let client = if role == Role::Reply as u32 {
+        header.tuple.dst
+    } else {
+        header.tuple.src
+    };
     if may_be_task(client, Be32::from_raw(requested)) {
         let verdict = caller_verdict(&scratch.rule, policy, None, port as u16, header.protocol);
         // The caller's node has already counted a task's request (`hooks::egress`).
@@ -175,8 +214,19 @@ extern "C" fn enforce_clients(header: *mut Header, policy: u64, port: u32, reque
         }
     }
     let client = client_address(client, Be32::from_raw(requested));
-    let verdict = number_verdict(&scratch.rule, policy, Scope::Clients, client, port as u16, header.protocol);
-    if report(header, policy, Scope::Clients, verdict, role) == DENIED { Scope::Clients as u32 } else { 0 }
+    let verdict = number_verdict(
+        &scratch.rule,
+        policy,
+        Scope::Clients,
+        client,
+        port as u16,
+        header.protocol,
+    );
+    if report(header, policy, Scope::Clients, verdict, role) == DENIED {
+        Scope::Clients as u32
+    } else {
+        0
+    }
 }
 
 /// Returns whether the client of a published port may be a task, which must not be able to bypass `mesh.allow` through
@@ -205,7 +255,10 @@ fn is_peer_handle(address: Be32) -> bool {
 #[inline(always)]
 pub fn is_proven_peer(address: Be32) -> bool {
     PEERS.lookup(address).is_some_and(|peer| {
-        peer.flags & UNPROVEN == 0 || PROBED_PEERS.lookup(address).is_some_and(|it| it.get().answers != 0)
+        peer.flags & UNPROVEN == 0
+            || PROBED_PEERS
+                .lookup(address)
+                .is_some_and(|it| it.get().answers != 0)
     })
 }
 
@@ -251,10 +304,15 @@ extern "C" fn enforce_egress(
     role: u32,
 ) -> u32 {
     // SAFETY: the only caller, `check_egress`, passes a reference.
-    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else { return DENIED };
+    let (Some(header), Ok(scratch)) = (unsafe { header.as_mut() }, scratch::get()) else {
+        return DENIED;
+    };
     let tuple = header.tuple;
-    let (address, port) =
-        if role == Role::Reply as u32 { (tuple.src, tuple.sport) } else { (tuple.dst, tuple.dport) };
+    let (address, port) = if role == Role::Reply as u32 {
+        (tuple.src, tuple.sport)
+    } else {
+        (tuple.dst, tuple.dport)
+    };
     let verdict = egress_verdict(
         &scratch.rule,
         policy,
@@ -291,7 +349,9 @@ fn egress_verdict(
     {
         return rule;
     }
-    let Some(resolved) = resolved_names(policy, address) else { return verdict };
+    let Some(resolved) = resolved_names(policy, address) else {
+        return verdict;
+    };
     store!(key, scope = Scope::Domains as u32);
     for name in &resolved.names {
         set_name(key, name);
@@ -365,7 +425,12 @@ fn number_verdict(
     port: u16,
     protocol: u8,
 ) -> u32 {
-    store!(key, prefix_len = HEADER_BITS + VERSION_BITS + 32, scope = scope as u32, policy = policy);
+    store!(
+        key,
+        prefix_len = HEADER_BITS + VERSION_BITS + 32,
+        scope = scope as u32,
+        policy = policy
+    );
     // SAFETY: the pointer comes from `key`, the peer has space for the version and an address, and no other reference to
     // the value inside `key` exists.
     let (version, address) = unsafe {
@@ -373,7 +438,9 @@ fn number_verdict(
         (&mut *words, &mut *words.add(1).cast::<Address>())
     };
     if scope != Scope::DomainRules && is_handle(peer) {
-        let Some(full) = ipv6::widen(peer) else { return DENIED };
+        let Some(full) = ipv6::widen(peer) else {
+            return DENIED;
+        };
         (*version, *address) = (Be32::new(6), *full);
         store!(key, prefix_len = HEADER_BITS + VERSION_BITS + 128);
     } else {
@@ -389,7 +456,12 @@ fn set_name(key: &Shared<RuleKey>, name: &PeerKey) {
     for (index, word) in name.iter().enumerate() {
         // SAFETY: both arrays have the same length, and no reference to the value inside `key` exists. The write is
         // volatile so that the compiler does not collect the words on the stack.
-        unsafe { (&raw mut (*key.as_ptr()).peer).cast::<u64>().add(index).write_volatile(*word) };
+        unsafe {
+            (&raw mut (*key.as_ptr()).peer)
+                .cast::<u64>()
+                .add(index)
+                .write_volatile(*word);
+        };
     }
 }
 
@@ -399,7 +471,9 @@ fn set_name(key: &Shared<RuleKey>, name: &PeerKey) {
 #[inline(never)]
 extern "C" fn evaluate_rules(key: *const Shared<RuleKey>, port: u32, protocol: u32) -> u32 {
     // SAFETY: all callers pass a reference.
-    let Some(key) = (unsafe { key.as_ref() }) else { return DENIED };
+    let Some(key) = (unsafe { key.as_ref() }) else {
+        return DENIED;
+    };
     for _ in 0..MAX_NESTING {
         // SAFETY: a `RuleKey` has the layout of an LPM key, and nothing writes to `key` during the lookup.
         let Some(entry) = POLICY_RULES.get(unsafe { &*key.as_ptr().cast::<Key<[u8; KEY_DATA_LEN]>>() })
@@ -421,7 +495,9 @@ extern "C" fn evaluate_rules(key: *const Shared<RuleKey>, port: u32, protocol: u
 #[inline(never)]
 extern "C" fn match_ports(entry: *const RuleEntry, port: u32, protocol: u32) -> u32 {
     // SAFETY: the only caller, `evaluate_rules`, passes a reference.
-    let Some(entry) = (unsafe { entry.as_ref() }) else { return DENIED };
+    let Some(entry) = (unsafe { entry.as_ref() }) else {
+        return DENIED;
+    };
     for (index, range) in (0..).zip(&entry.ranges) {
         if index >= entry.count {
             break;
@@ -456,7 +532,9 @@ fn report(header: &mut Header, policy: u64, scope: Scope, verdict: u32, role: u3
 #[inline(never)]
 extern "C" fn count_verdict(header: *mut Header, policy: u64, scope: u32, verdict: u32, role: u32) -> u32 {
     // SAFETY: the only caller, `report`, passes a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 0 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 0;
+    };
     header.is_denied_reply = u8::from(verdict == DENIED && role == Role::Reply as u32);
     let counts = match verdict {
         UNRESTRICTED => false,
@@ -469,7 +547,11 @@ extern "C" fn count_verdict(header: *mut Header, policy: u64, scope: u32, verdic
     if !counts {
         return 0;
     }
-    let key = CounterKey { policy, scope, verdict };
+    let key = CounterKey {
+        policy,
+        scope,
+        verdict,
+    };
     match POLICY_COUNTERS.lookup(&key) {
         // SAFETY: the pointer comes from a reference to a map value, which is aligned to eight bytes.
         Some(counter) => unsafe { atomic_add(counter.as_ptr(), 1) },

@@ -106,5 +106,11 @@ pub fn network_of(src: Be32, dst: Be32) -> u32 {
     let Ok(scratch) = get() else { return 0 };
     let header = scratch.header.get();
     // SAFETY: the pointer is valid, and the reads create no reference.
-    unsafe { if (*header).src == src && (*header).dst == dst { (*header).vni } else { 0 } }
+    unsafe {
+        if (*header).src == src && (*header).dst == dst {
+            (*header).vni
+        } else {
+            0
+        }
+    }
 }

@@ -70,7 +70,11 @@ pub fn send(skb: Skb, vni: u32, node: Be32) -> Option<i64> {
         return None;
     }
     let written = write_headers(skb, config, hop, vni, u32::from(ecn) << 16 | u32::from(from));
-    Some(if written { next_hop::send(skb, hop) } else { i64::from(TC_ACT_SHOT) })
+    Some(if written {
+        next_hop::send(skb, hop)
+    } else {
+        i64::from(TC_ACT_SHOT)
+    })
 }
 
 /// Writes the tunnel headers into the space that `bpf_skb_adjust_room` has inserted. Returns whether that succeeded.
@@ -117,7 +121,11 @@ pub fn inner_fields(skb: impl Buffer, config: &NodeConfig) -> Option<(u16, u16)>
     let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
     // Derive the outer UDP source port from a hash of the inner addresses and ports. Leave out the ports for IP
     // fragments, so that all fragments of a packet take the same underlay path.
-    let ports = if half(20).to_be() & FRAGMENTED == 0 { u32::from(half(34) ^ half(36)) } else { 0 };
+    let ports = if half(20).to_be() & FRAGMENTED == 0 {
+        u32::from(half(34) ^ half(36))
+    } else {
+        0
+    };
     let from = 0xc000 | ((addresses ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16;
     Some((ecn, from))
 }
@@ -134,14 +142,31 @@ pub fn outer_headers(
     vni: u32,
     [d0, d1, d2, s0, s1, s2]: [u16; 6],
 ) -> [u16; 25] {
-    let ([o0, o1], [n0, n1]) = (nat::halves_of(config.data_path_addr), nat::halves_of(hop.get().address));
+    let ([o0, o1], [n0, n1]) = (
+        nat::halves_of(config.data_path_addr),
+        nat::halves_of(hop.get().address),
+    );
     let id = next_hop::next_id(hop);
     // Allow routers to fragment tunnel packets, because the path MTU can change. Set the Don't Fragment flag only on
     // the test packets with which the daemon measures the path MTU.
-    let fragment = if vni == CHECK_VNI { DONT_FRAGMENT.to_be() } else { 0 };
+    let fragment = if vni == CHECK_VNI {
+        DONT_FRAGMENT.to_be()
+    } else {
+        0
+    };
     let version = (u16::from(IPV4_NO_OPTIONS) << 8 | ecn).to_be();
     let ttl_and_protocol = (u16::from(TTL) << 8 | u16::from(UDP)).to_be();
-    let sum = [version, total.to_be(), id, fragment, ttl_and_protocol, o0, o1, n0, n1];
+    let sum = [
+        version,
+        total.to_be(),
+        id,
+        fragment,
+        ttl_and_protocol,
+        o0,
+        o1,
+        n0,
+        n1,
+    ];
     let check = checksum::finish(sum.iter().fold(0, |sum, half| sum + u32::from(*half)));
     let (high, low) = ((vni >> 8) as u16, (vni << 8) as u16);
     [
@@ -202,7 +227,12 @@ pub fn origin(skb: impl Buffer) -> Option<(u32, Be32)> {
     // SAFETY: the length check above keeps every read inside the packet. All offsets are even, as `half_at` requires.
     let half = |at: usize| unsafe { half_at(data + at) };
     // SAFETY: the length check above keeps both reads inside the packet. Both offsets are even, as `word_at` requires.
-    let (node, vni) = unsafe { (Be32::from_raw(word_at(data + 26)), u32::from_be(word_at(data + 46)) >> 8) };
+    let (node, vni) = unsafe {
+        (
+            Be32::from_raw(word_at(data + 26)),
+            u32::from_be(word_at(data + 46)) >> 8,
+        )
+    };
     let ipv4 = half(42) == VXLAN_FLAGS.to_be() && half(62) == ETH_IPV4.to_be();
     if ipv4 { Some((vni, node)) } else { None }
 }
@@ -217,7 +247,12 @@ pub fn decapsulate(skb: Skb, ends_at_socket: impl FnOnce() -> bool) -> bool {
     let gso_flag = if skb.gso_size() == 0 || ends_at_socket() {
         0
     } else {
-        DECAP_UDP | u64::from(CONFIG.get(0).map_or(0, |config| config.flags & WITHOUT_DECAP_FLAG))
+        DECAP_UDP
+            | u64::from(
+                CONFIG
+                    .get(0)
+                    .map_or(0, |config| config.flags & WITHOUT_DECAP_FLAG),
+            )
     };
     let (data, end) = skb.linear();
     if data + HEADERS > end {

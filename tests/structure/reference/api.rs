@@ -108,7 +108,11 @@ impl Route {
     }
 
     fn access(&self) -> String {
-        if self.access.is_empty() { "admin".to_owned() } else { self.access.to_lowercase() }
+        if self.access.is_empty() {
+            "admin".to_owned()
+        } else {
+            self.access.to_lowercase()
+        }
     }
 
     fn limitation(&self) -> &'static str {
@@ -132,7 +136,9 @@ struct Routes(Vec<Route>);
 impl Visit<'_> for Routes {
     fn visit_macro(&mut self, called: &Macro) {
         if called.path.is_ident("vec") {
-            let entries = called.parse_body_with(Punctuated::<Expr, Token![,]>::parse_terminated).unwrap();
+            let entries = called
+                .parse_body_with(Punctuated::<Expr, Token![,]>::parse_terminated)
+                .unwrap();
             for entry in &entries {
                 self.visit_expr(entry);
             }
@@ -144,7 +150,13 @@ impl Visit<'_> for Routes {
             return visit::visit_expr_call(self, call);
         }
         let [method, path, handler, served_by] = [0, 1, 2, 3].map(|index| source(&call.args[index]));
-        self.0.push(Route { method, path: path.replace('"', ""), handler, served_by, ..Route::default() });
+        self.0.push(Route {
+            method,
+            path: path.replace('"', ""),
+            handler,
+            served_by,
+            ..Route::default()
+        });
     }
 
     fn visit_expr_method_call(&mut self, call: &ExprMethodCall) {
@@ -180,15 +192,25 @@ fn routes(sources: &Sources) -> Vec<Route> {
 /// Returns a Markdown section for each route. Panics if the handler of a route is not documented.
 fn mesh_routes(sources: &Sources, routes: &[Route]) -> String {
     let files = sources.rust_files().filter(|(file, _)| file.starts_with(SERVER));
-    let comments = files.flat_map(|(_, text)| items(text)).filter_map(|item| match item {
-        Item::Fn(function) => Some(doc_comment::text(&function.attrs)),
-        _ => None,
-    });
+    let comments = files
+        .flat_map(|(_, text)| items(text))
+        .filter_map(|item| match item {
+            Item::Fn(function) => Some(doc_comment::text(&function.attrs)),
+            _ => None,
+        });
     let comments: Vec<String> = comments.collect();
     let section = |route: &Route| {
-        let summary = format!("Handles `{} {}`.\n\n", route.method, route.path.replace("{id}", "ID"));
+        let summary = format!(
+            "Handles `{} {}`.\n\n",
+            route.method,
+            route.path.replace("{id}", "ID")
+        );
         let Some(text) = comments.iter().find_map(|comment| comment.strip_prefix(&summary)) else {
-            panic!("{} needs a doc comment that starts with {summary:?}; see {}", route.handler, file!());
+            panic!(
+                "{} needs a doc comment that starts with {summary:?}; see {}",
+                route.handler,
+                file!()
+            );
         };
         let (server, access) = (route.server(), route.access());
         format!(
@@ -200,8 +222,9 @@ fn mesh_routes(sources: &Sources, routes: &[Route]) -> String {
 }
 
 fn docker_routes(sources: &Sources, routes: &[Route]) -> String {
-    let rules =
-        items(sources.text(&format!("{SERVER}/docker/engine.rs"))).into_iter().find_map(|item| match item {
+    let rules = items(sources.text(&format!("{SERVER}/docker/engine.rs")))
+        .into_iter()
+        .find_map(|item| match item {
             Item::Enum(item) if item.ident == "EngineRule" => Some(item.variants),
             _ => None,
         });
@@ -213,10 +236,20 @@ fn docker_routes(sources: &Sources, routes: &[Route]) -> String {
             route.server().to_owned(),
             route.access(),
             route.limitation().to_owned(),
-            rule.map(|rule| doc_comment::text(&rule.attrs)).unwrap_or_default(),
+            rule.map(|rule| doc_comment::text(&rule.attrs))
+                .unwrap_or_default(),
         ]
     });
-    page::table(["Route", "Served by", "Access", "Limitation", "With the Docker runtime"], rows)
+    page::table(
+        [
+            "Route",
+            "Served by",
+            "Access",
+            "Limitation",
+            "With the Docker runtime",
+        ],
+        rows,
+    )
 }
 
 /// Returns the name and the Markdown description of each JSON type of the API.
@@ -224,44 +257,85 @@ fn types(sources: &Sources) -> Vec<(String, String)> {
     let section = |item| match item {
         Item::Struct(item) => Some((item.ident.to_string(), describe(&item.attrs, &item.fields))),
         Item::Enum(item) => {
-            let variants = item.variants.iter().filter(|variant| matches!(variant.fields, Fields::Named(_)));
+            let variants = item
+                .variants
+                .iter()
+                .filter(|variant| matches!(variant.fields, Fields::Named(_)));
             let variants =
                 variants.map(|it| format!("**{}.** {}", it.ident, describe(&it.attrs, &it.fields)));
-            let blocks: Vec<_> = [doc_comment::text(&item.attrs)].into_iter().chain(variants).collect();
+            let blocks: Vec<_> = [doc_comment::text(&item.attrs)]
+                .into_iter()
+                .chain(variants)
+                .collect();
             Some((item.ident.to_string(), blocks.join("\n\n")))
         }
         _ => None,
     };
-    TYPES.iter().flat_map(|file| items(sources.text(file))).filter_map(section).collect()
+    TYPES
+        .iter()
+        .flat_map(|file| items(sources.text(file)))
+        .filter_map(section)
+        .collect()
 }
 
 /// Returns the doc comment of a struct or variant and a table of its fields. Panics if a field is not documented.
 fn describe(attributes: &[syn::Attribute], fields: &Fields) -> String {
     let rows = fields.iter().map(|field| {
         let (name, description) = (json_name(field), doc_comment::text(&field.attrs));
-        assert!(!description.is_empty(), "the field {name} in {TYPES:?} needs a doc comment");
-        let optional = if serde_option(field, "skip_serializing_if").is_some() { ", optional" } else { "" };
-        [format!("`{name}`"), json_type(&source(&field.ty)) + optional, description]
+        assert!(
+            !description.is_empty(),
+            "the field {name} in {TYPES:?} needs a doc comment"
+        );
+        let optional = if serde_option(field, "skip_serializing_if").is_some() {
+            ", optional"
+        } else {
+            ""
+        };
+        [
+            format!("`{name}`"),
+            json_type(&source(&field.ty)) + optional,
+            description,
+        ]
     });
     let table = page::table(["Field", "Type", "Description"], rows);
     // Doc comments refer to fields by their Rust names. Replace those with the JSON names.
-    fields.iter().fold(format!("{}\n\n{table}", doc_comment::text(attributes)), |text, field| {
-        text.replace(&format!("`{}`", source(&field.ident)), &format!("`{}`", json_name(field)))
-    })
+    fields.iter().fold(
+        format!("{}\n\n{table}", doc_comment::text(attributes)),
+        |text, field| {
+            text.replace(
+                &format!("`{}`", source(&field.ident)),
+                &format!("`{}`", json_name(field)),
+            )
+        },
+    )
 }
 
 /// Returns the value of the serde option `name` on `field`. For example, the option `rename` has the value `ID` in
 /// `#[serde(rename = "ID")]`.
 fn serde_option(field: &Field, name: &str) -> Option<String> {
-    let mut attributes =
-        field.attrs.iter().filter(|attribute| attribute.path().is_ident("serde")).map(source);
-    attributes
-        .find_map(|text| Some(text.split_once(&format!("{name} = \""))?.1.split_once('"')?.0.to_owned()))
+    let mut attributes = field
+        .attrs
+        .iter()
+        .filter(|attribute| attribute.path().is_ident("serde"))
+        .map(source);
+    attributes.find_map(|text| {
+        Some(
+            text.split_once(&format!("{name} = \""))?
+                .1
+                .split_once('"')?
+                .0
+                .to_owned(),
+        )
+    })
 }
 
 fn json_name(field: &Field) -> String {
-    serde_option(field, "rename")
-        .unwrap_or_else(|| source(&field.ident).split('_').map(doc_comment::capitalize).collect())
+    serde_option(field, "rename").unwrap_or_else(|| {
+        source(&field.ident)
+            .split('_')
+            .map(doc_comment::capitalize)
+            .collect()
+    })
 }
 
 fn json_type(rust: &str) -> String {
@@ -302,7 +376,11 @@ fn api_reference_page_is_current() {
 
     let mut blocks = vec![INTRODUCTION.to_owned(), link(mesh_routes(&sources, &own))];
     blocks.push(TYPES_INTRODUCTION.to_owned());
-    blocks.extend(types.iter().map(|(name, description)| link(format!("### {name}\n\n{description}"))));
+    blocks.extend(
+        types
+            .iter()
+            .map(|(name, description)| link(format!("### {name}\n\n{description}"))),
+    );
     blocks.extend([DOCKER_INTRODUCTION.to_owned(), docker_routes(&sources, &docker)]);
     page::check("api.md", "HTTP API", &blocks);
 }

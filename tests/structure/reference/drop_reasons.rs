@@ -25,8 +25,14 @@ the traffic of a virtual IP (VIP) or a published port.";
 #[test]
 fn drop_reasons_reference_page_is_current() {
     let row = |name: &str, description: &str| [format!("`{name}`"), description.to_owned()];
-    let mut reasons: Vec<_> = DropReason::ALL.iter().map(|it| row(it.name(), it.description())).collect();
-    let mut paths: Vec<_> = Path::ALL.iter().map(|it| row(it.name(), it.description())).collect();
+    let mut reasons: Vec<_> = DropReason::ALL
+        .iter()
+        .map(|it| row(it.name(), it.description()))
+        .collect();
+    let mut paths: Vec<_> = Path::ALL
+        .iter()
+        .map(|it| row(it.name(), it.description()))
+        .collect();
     reasons.sort();
     paths.sort();
     let blocks = [

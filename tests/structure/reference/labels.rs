@@ -1,8 +1,8 @@
 //! Generates `docs/reference/labels.md` from the declarations in `mesh-labels`, and checks that no other code spells
 //! out a label's key.
 
-use mesh_core::label::{Declaration, Declared, INTERNAL, LabelError, Parsed, SCOPES, Scope};
-use mesh_core::version::VersionRange;
+use mesh_model::label::{Declaration, Declared, INTERNAL, LabelError, Parsed, SCOPES, Scope};
+use mesh_model::version::VersionRange;
 use proc_macro2::{TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 use syn::{Item, Lit, LitStr, Macro};
@@ -30,9 +30,24 @@ of the object must correct it.";
 fn section(scope: Scope, labels: &[Declaration]) -> [String; 3] {
     let mut labels = labels.to_vec();
     labels.sort_by_key(|label| label.key);
-    let rows = labels.into_iter().map(|Declaration { key, values, default, since, effect, .. }| {
-        [format!("`{key}`"), values.to_owned(), default.to_owned(), since.to_string(), effect.to_owned()]
-    });
+    let rows = labels.into_iter().map(
+        |Declaration {
+             key,
+             values,
+             default,
+             since,
+             effect,
+             ..
+         }| {
+            [
+                format!("`{key}`"),
+                values.to_owned(),
+                default.to_owned(),
+                since.to_string(),
+                effect.to_owned(),
+            ]
+        },
+    );
     [
         format!("## {} labels", doc_comment::capitalize(scope.name())),
         format!("Set these with {}.", scope.set_with()),
@@ -46,19 +61,25 @@ fn labels_reference_page_is_current() {
     let scopes = SCOPES.into_iter().filter(|(_, labels)| !labels.is_empty());
     blocks.extend(scopes.flat_map(|(scope, labels)| section(scope, labels)));
     let row = |key: &str, text: &str| {
-        [format!("`{key}{}`", if key.ends_with('.') { "*" } else { "" }), doc_comment::capitalize(text)]
+        [
+            format!("`{key}{}`", if key.ends_with('.') { "*" } else { "" }),
+            doc_comment::capitalize(text),
+        ]
     };
     blocks.extend([
         "## Internal labels".to_owned(),
         "meshd sets these labels for its own use. You cannot set them.".to_owned(),
-        page::table(["Label", "Purpose"], INTERNAL.iter().map(|(key, purpose)| row(key, purpose))),
+        page::table(
+            ["Label", "Purpose"],
+            INTERNAL.iter().map(|(key, purpose)| row(key, purpose)),
+        ),
     ]);
     page::check("labels.md", "Labels", &blocks);
 }
 
 #[test]
 fn one_declaration_gives_parser_validation_version_gate_and_reference_row() {
-    mesh_core::label::labels!(Example for Volume {
+    mesh_model::label::labels!(Example for Volume {
         /// Selects who shares the volume.
         SHARING = "mesh.sharing" => is_shared: bool {
             since: 3,
@@ -69,19 +90,31 @@ fn one_declaration_gives_parser_validation_version_gate_and_reference_row() {
     });
     let with = |key: &str, value: &str| Parsed::<Example>::from([(key.to_owned(), value.to_owned())]);
     let (absent, valid, invalid) = (with("tier", "db"), with(SHARING, "node"), with(SHARING, "rack"));
-    assert_eq!([&absent, &valid, &invalid].map(|labels| labels.parsed().is_shared), [true, false, false]);
+    assert_eq!(
+        [&absent, &valid, &invalid].map(|labels| labels.parsed().is_shared),
+        [true, false, false]
+    );
 
     assert_eq!(valid.check_request(), Ok(()));
-    assert_eq!(with("mesh.lb", "rr").check_request().unwrap_err().error, LabelError::Unknown(Scope::Volume));
+    assert_eq!(
+        with("mesh.lb", "rr").check_request().unwrap_err().error,
+        LabelError::Unknown(Scope::Volume)
+    );
     let message = r#"label mesh.sharing: expected "cluster" or "node", got "rack""#;
     assert_eq!(invalid.check_request().unwrap_err().to_string(), message);
 
     assert_eq!((absent.check_write(2), valid.check_write(3)), (Ok(()), Ok(())));
-    assert_eq!(valid.check_write(2).unwrap_err().error, LabelError::NeedsUpgrade { required: 3 });
+    assert_eq!(
+        valid.check_write(2).unwrap_err().error,
+        LabelError::NeedsUpgrade { required: 3 }
+    );
 
     let [title, _, table] = section(Example::SCOPE, Example::LABELS);
     let row = "| `mesh.sharing` | `cluster`, `node` | `cluster` | 3 | Selects who shares the volume. |";
-    assert_eq!((title.as_str(), table.lines().last()), ("## Volume labels", Some(row)));
+    assert_eq!(
+        (title.as_str(), table.lines().last()),
+        ("## Volume labels", Some(row))
+    );
 }
 
 /// The string literals in production code that look like the key of a label.
@@ -109,7 +142,8 @@ impl Visit<'_> for Keys {
 
     fn visit_lit_str(&mut self, literal: &LitStr) {
         // `mesh.v1` is the name of the gRPC package.
-        self.0.extend(Some(literal.value()).filter(|text| text.starts_with("mesh.") && text != "mesh.v1"));
+        self.0
+            .extend(Some(literal.value()).filter(|text| text.starts_with("mesh.") && text != "mesh.v1"));
     }
 
     fn visit_macro(&mut self, called: &Macro) {
@@ -121,7 +155,11 @@ impl Visit<'_> for Keys {
 fn every_label_key_is_declared_and_written_once() {
     let (sources, mut found) = (Sources::of_repository(), Keys::default());
     // Skip build scripts. Their `mesh.*` strings are file names, such as `mesh.o`.
-    for root in sources.crate_roots().iter().filter(|root| !root.ends_with("/build.rs")) {
+    for root in sources
+        .crate_roots()
+        .iter()
+        .filter(|root| !root.ends_with("/build.rs"))
+    {
         let read = Crate::read(&sources, root);
         let texts = read.files().into_iter().map(|file| sources.text(file));
         for text in texts.filter(|text| text.contains("\"mesh.")) {
@@ -129,15 +167,28 @@ fn every_label_key_is_declared_and_written_once() {
         }
     }
     let mut declared = std::collections::BTreeSet::from(["mesh.", "mesh.security-opt."]);
-    declared.extend(SCOPES.iter().flat_map(|(_, labels)| *labels).map(|label| label.key));
+    declared.extend(
+        SCOPES
+            .iter()
+            .flat_map(|(_, labels)| *labels)
+            .map(|label| label.key),
+    );
     declared.extend(INTERNAL.iter().map(|(key, _)| *key));
     found.0.sort();
-    assert_eq!(found.0, Vec::from_iter(declared), "declare each label in mesh-labels, and use its constant");
+    assert_eq!(
+        found.0,
+        Vec::from_iter(declared),
+        "declare each label in mesh-labels, and use its constant"
+    );
 }
 
 #[test]
 fn every_label_has_a_supported_cluster_version() {
     for label in SCOPES.iter().flat_map(|(_, labels)| *labels) {
-        assert!(label.since <= VersionRange::SUPPORTED.max, "{}: raise VersionRange::SUPPORTED", label.key);
+        assert!(
+            label.since <= VersionRange::SUPPORTED.max,
+            "{}: raise VersionRange::SUPPORTED",
+            label.key
+        );
     }
 }

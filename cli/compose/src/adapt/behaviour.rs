@@ -18,7 +18,11 @@ const DEFAULT_START_GRACE: &str = "10m";
 /// Gives the services of the adapted `project` Compose's behaviour. A label that the file sets keeps its value.
 pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
     let mut owners = BTreeMap::<String, usize>::new();
-    for name in project.services.iter().flat_map(|(name, service)| dns_names(name, service)) {
+    for name in project
+        .services
+        .iter()
+        .flat_map(|(name, service)| dns_names(name, service))
+    {
         *owners.entry(name).or_default() += 1;
     }
     let budget = Budget::new(templates::BUDGET);
@@ -33,11 +37,19 @@ pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
                 "on-failure".clone_into(&mut service.restart);
                 // The exit of a server is an outage. Unlike the restart policy, this label can change without a restart.
                 if is_public(service) {
-                    service.deploy.labels.entry(KEEP_RUNNING.to_owned()).or_insert_with(|| "on".to_owned());
+                    service
+                        .deploy
+                        .labels
+                        .entry(KEEP_RUNNING.to_owned())
+                        .or_insert_with(|| "on".to_owned());
                 }
             }
         }
-        if let Some(entrypoint) = service.entrypoint.as_mut().filter(|it| it.is_empty() || **it == [""]) {
+        if let Some(entrypoint) = service
+            .entrypoint
+            .as_mut()
+            .filter(|it| it.is_empty() || **it == [""])
+        {
             // Only the node knows the image's command. See `ImageConfig::command` in `mesh_runtime`.
             *entrypoint = if service.command.is_empty() {
                 vec![String::new()]
@@ -47,7 +59,11 @@ pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
         }
         for (variable, value) in &mut service.environment {
             let key = format!("services.{name}.environment.{variable}");
-            warnings.extend(value.as_mut().and_then(|value| templates::escape(&key, value, &budget)));
+            warnings.extend(
+                value
+                    .as_mut()
+                    .and_then(|value| templates::escape(&key, value, &budget)),
+            );
         }
         for mount in service.volumes.iter_mut().filter(|mount| mount.kind == "bind") {
             warnings.extend(templates::escape(
@@ -74,10 +90,22 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
             && service.restart.is_empty()
             && !service.command.is_empty()
         {
-            differs("command", "Swarm runs the command again after exit status 0; set `restart`");
+            differs(
+                "command",
+                "Swarm runs the command again after exit status 0; set `restart`",
+            );
         }
-        let test = service.healthcheck.as_ref().map(|check| check.test.join(" ") + " ").unwrap_or_default();
-        let uses = [format!("//{name}/"), format!("//{name}:"), format!("//{name} "), format!("-h {name} ")];
+        let test = service
+            .healthcheck
+            .as_ref()
+            .map(|check| check.test.join(" ") + " ")
+            .unwrap_or_default();
+        let uses = [
+            format!("//{name}/"),
+            format!("//{name}:"),
+            format!("//{name} "),
+            format!("-h {name} "),
+        ];
         if uses.iter().any(|text| test.contains(text)) && service.hostname != *name {
             differs(
                 "healthcheck",
@@ -102,8 +130,10 @@ fn may_finish(service: &Service) -> bool {
 /// Keeps a public service without data available through a bad release. Only a node knows whether the image has volumes,
 /// so [`IF_STATELESS`] names the settings that the file has not chosen.
 fn set_update_defaults(service: &mut Service) {
-    let has_data =
-        service.volumes.iter().any(|it| !it.read_only && it.kind != "tmpfs" && it.driver_opts.is_none());
+    let has_data = service
+        .volumes
+        .iter()
+        .any(|it| !it.read_only && it.kind != "tmpfs" && it.driver_opts.is_none());
     let uses_host = service.network_mode == HOST_NETWORK
         || !service.devices.is_empty()
         || service.ports.iter().any(|it| it.mode == "host");
@@ -127,12 +157,19 @@ fn set_update_defaults(service: &mut Service) {
         rollback.order.clone_from(&update.order);
     }
     if !chosen.is_empty() {
-        deploy.labels.entry(IF_STATELESS.to_owned()).or_insert_with(|| chosen.join(","));
+        deploy
+            .labels
+            .entry(IF_STATELESS.to_owned())
+            .or_insert_with(|| chosen.join(","));
     }
 }
 
 fn dns_names(name: &str, service: &Service) -> BTreeSet<String> {
-    let aliases = service.networks.values().flatten().flat_map(|attachment| &attachment.aliases);
+    let aliases = service
+        .networks
+        .values()
+        .flatten()
+        .flat_map(|attachment| &attachment.aliases);
     aliases.cloned().chain([name.to_owned()]).collect()
 }
 
@@ -146,7 +183,10 @@ fn set_own_names(name: &str, service: &mut Service, owners: &BTreeMap<String, us
     let is_own = |alias: &String| {
         (alias == name || owners.get(alias) == Some(&1))
             && alias.split('.').all(is_name)
-            && !service.extra_hosts.iter().any(|host| host.split(':').next() == Some(alias))
+            && !service
+                .extra_hosts
+                .iter()
+                .any(|host| host.split(':').next() == Some(alias))
     };
     let names: Vec<_> = dns_names(name, service).into_iter().filter(is_own).collect();
     set_default(service, OWN_NAMES, &names.join(","));
@@ -156,10 +196,21 @@ fn set_own_names(name: &str, service: &mut Service, owners: &BTreeMap<String, us
 /// at its address in the ingress network, which has no name.
 fn warn_about_listener(name: &str, service: &Service) -> Option<ComposeError> {
     is_public(service).then_some(())?;
-    let command = [service.entrypoint.as_deref().unwrap_or_default(), &service.command].concat().join(" ");
-    let variables =
-        service.environment.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));
-    let mut settings = command.split(" -").map(str::to_owned).chain(variables).map(|it| it.to_lowercase());
+    let command = [
+        service.entrypoint.as_deref().unwrap_or_default(),
+        &service.command,
+    ]
+    .concat()
+    .join(" ");
+    let variables = service
+        .environment
+        .iter()
+        .filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));
+    let mut settings = command
+        .split(" -")
+        .map(str::to_owned)
+        .chain(variables)
+        .map(|it| it.to_lowercase());
     let names = dns_names(name, service);
     let own = settings.find_map(|setting| {
         let (key, value) = setting.split_once(['=', ' '])?;
@@ -174,5 +225,8 @@ fn warn_about_listener(name: &str, service: &Service) -> Option<ComposeError> {
 }
 
 fn set_default(service: &mut Service, label: &str, value: &str) {
-    service.labels.entry(label.to_owned()).or_insert_with(|| value.to_owned());
+    service
+        .labels
+        .entry(label.to_owned())
+        .or_insert_with(|| value.to_owned());
 }

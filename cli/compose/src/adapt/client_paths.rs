@@ -27,6 +27,10 @@ pub struct Deployed {
     pub containers: BTreeMap<String, ContainerSpec>,
     /// The names of the volumes on all nodes, including unreachable nodes.
     pub volumes: BTreeSet<String>,
+    /// The names of the cluster's internal networks.
+    pub internal_networks: BTreeSet<String>,
+    /// The names of the cluster's [loopback networks](crate::is_loopback_network).
+    pub loopback_networks: BTreeSet<String>,
 }
 
 /// A volume that replaces a directory of the client and does not exist yet.
@@ -85,7 +89,15 @@ impl ClientMount<'_> {
     /// Returns the path as a Compose file in the project directory would specify it.
     fn shown(&self) -> String {
         let (levels, rest) = relative(&self.project_dir, &self.path);
-        format!("{}{}", if levels == 0 { "./".to_owned() } else { "../".repeat(levels) }, rest.display())
+        format!(
+            "{}{}",
+            if levels == 0 {
+                "./".to_owned()
+            } else {
+                "../".repeat(levels)
+            },
+            rest.display()
+        )
     }
 
     /// Returns the source of the bind mount that the service already has for this path. The source differs from `path`
@@ -100,7 +112,8 @@ impl ClientMount<'_> {
     }
 
     fn was_shipped(&self) -> bool {
-        self.current.is_some_and(|current| ship::is_shipped(current, &self.service, &self.target))
+        self.current
+            .is_some_and(|current| ship::is_shipped(current, &self.service, &self.target))
     }
 }
 
@@ -124,7 +137,9 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
     // Decide on outer directories first, because their volumes also serve the paths inside them.
     mounts.sort_by(|one, other| (&one.path, one.read_only).cmp(&(&other.path, other.read_only)));
     let mut chooser = Chooser::new(stack, &mounts, &context.deployed);
-    mounts.iter().try_for_each(|mount| chooser.add_volume(mount, project))?;
+    mounts
+        .iter()
+        .try_for_each(|mount| chooser.add_volume(mount, project))?;
     let mut names = BTreeMap::new();
     let (mut report, mut copies, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
     for mount in &mounts {
@@ -136,17 +151,33 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
             Choice::Bind(source) => {
                 let source = source.display().to_string();
                 let outcome = format!("stays a bind mount of {source} on the nodes, as already deployed");
-                (outcome, Mount { kind: "bind".to_owned(), source, ..Mount::default() })
+                (
+                    outcome,
+                    Mount {
+                        kind: "bind".to_owned(),
+                        source,
+                        ..Mount::default()
+                    },
+                )
             }
             Choice::Volume { root, key } => {
                 let subpath = relative(&root, &mount.path).1;
                 let declared = project.volumes.entry(key.clone()).or_default();
-                if *declared != (Volume { labels: declared.labels.clone(), ..Volume::default() }) {
-                    return Err(
-                        mount.error(format!("the directory is the volume {key}, which can only have labels"))
-                    );
+                if *declared
+                    != (Volume {
+                        labels: declared.labels.clone(),
+                        ..Volume::default()
+                    })
+                {
+                    return Err(mount.error(format!(
+                        "the directory is the volume {key}, which can only have labels"
+                    )));
                 }
-                if chooser.new.get(&mount.path).is_some_and(|volume| volume.has_content) {
+                if chooser
+                    .new
+                    .get(&mount.path)
+                    .is_some_and(|volume| volume.has_content)
+                {
                     check_links(mount, context)?;
                 }
                 let outcome = chooser.use_volume(&root, &key, &subpath);
@@ -158,7 +189,11 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
         report.push(format!("{}: {} {outcome}", mount.service, mount.shown()));
         if let Some(service) = project.services.get_mut(&mount.service) {
             let target = mount.target.clone();
-            service.volumes[mount.index] = Mount { target, read_only: mount.read_only, ..replacement };
+            service.volumes[mount.index] = Mount {
+                target,
+                read_only: mount.read_only,
+                ..replacement
+            };
         }
     }
     volumes.dedup();
@@ -172,7 +207,11 @@ pub fn adapt(project: &mut Project, stack: &str, context: &LoadContext) -> Resul
         service.volumes.retain(|mount| !is_replaced(mount));
     }
     report.sort();
-    Ok(ClientPaths { report, volumes: names, new_volumes: chooser.new.into_values().collect() })
+    Ok(ClientPaths {
+        report,
+        volumes: names,
+        new_volumes: chooser.new.into_values().collect(),
+    })
 }
 
 /// Returns whether `mount` is a bind mount that this module replaces.
@@ -183,7 +222,12 @@ pub fn is_replaced(mount: &Mount) -> bool {
 fn find<'a>(project: &Project, stack: &str, context: &'a LoadContext) -> Vec<ClientMount<'a>> {
     let mut mounts = Vec::new();
     for (name, service) in &project.services {
-        for (index, mount) in service.volumes.iter().enumerate().filter(|(_, it)| is_replaced(it)) {
+        for (index, mount) in service
+            .volumes
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| is_replaced(it))
+        {
             let path = PathBuf::from(&mount.source);
             let found = match (context.list)(&path) {
                 _ if (context.stat)(&path).is_some() => Found::File,
@@ -201,9 +245,15 @@ fn find<'a>(project: &Project, stack: &str, context: &'a LoadContext) -> Vec<Cli
                 path,
                 target: mount.absolute_target(),
                 read_only: mount.read_only,
-                must_exist: mount.bind.as_ref().is_some_and(|bind| bind.create_host_path == Some(false)),
+                must_exist: mount
+                    .bind
+                    .as_ref()
+                    .is_some_and(|bind| bind.create_host_path == Some(false)),
                 found,
-                current: context.deployed.containers.get(&format!("{stack}_{}", name.replace('.', "-"))),
+                current: context
+                    .deployed
+                    .containers
+                    .get(&format!("{stack}_{}", name.replace('.', "-"))),
             });
         }
     }
@@ -224,15 +274,36 @@ struct Chooser<'a> {
 
 impl<'a> Chooser<'a> {
     fn new(stack: &'a str, mounts: &[ClientMount<'_>], deployed: &'a Deployed) -> Self {
-        let current = || deployed.containers.values().flat_map(|container| &container.mounts);
+        let current = || {
+            deployed
+                .containers
+                .values()
+                .flat_map(|container| &container.mounts)
+        };
         let mounted = current().filter_map(|mount| mount.node_volume());
-        let bound = mounts.iter().filter(|mount| mount.found != Found::File).filter_map(|mount| {
-            let is_bound = current().any(|it| it.kind == "bind" && Path::new(&it.source) == mount.path);
-            let source = mount.current_bind().or_else(|| is_bound.then(|| mount.path.clone()))?;
-            Some((mount.path.clone(), source))
-        });
-        let existing = deployed.volumes.iter().map(String::as_str).chain(mounted).collect();
-        Self { stack, deployed, existing, bound: bound.collect(), new: BTreeMap::new() }
+        let bound = mounts
+            .iter()
+            .filter(|mount| mount.found != Found::File)
+            .filter_map(|mount| {
+                let is_bound = current().any(|it| it.kind == "bind" && Path::new(&it.source) == mount.path);
+                let source = mount
+                    .current_bind()
+                    .or_else(|| is_bound.then(|| mount.path.clone()))?;
+                Some((mount.path.clone(), source))
+            });
+        let existing = deployed
+            .volumes
+            .iter()
+            .map(String::as_str)
+            .chain(mounted)
+            .collect();
+        Self {
+            stack,
+            deployed,
+            existing,
+            bound: bound.collect(),
+            new: BTreeMap::new(),
+        }
     }
 
     fn name(&self, key: &str) -> String {
@@ -250,18 +321,26 @@ impl<'a> Chooser<'a> {
         for root in mount.path.ancestors() {
             let key = volume_key(&mount.project_dir, root);
             if self.new.contains_key(root) || self.existing.contains(self.name(&key).as_str()) {
-                return Choice::Volume { root: root.to_owned(), key };
+                return Choice::Volume {
+                    root: root.to_owned(),
+                    key,
+                };
             }
         }
         // Share the files of another service's bind mount if one of the two paths contains the other.
-        let shared = self.bound.iter().find_map(|(path, source)| match relative(path, &mount.path) {
-            (0, rest) => Some(source.iter().chain(&rest).collect()),
-            (levels, rest) if rest.as_os_str().is_empty() => {
-                source.ancestors().nth(levels).map(Path::to_owned)
-            }
-            _ => None,
-        });
-        shared.filter(|_| !mount.was_shipped()).map_or(Choice::Ship, Choice::Bind)
+        let shared = self
+            .bound
+            .iter()
+            .find_map(|(path, source)| match relative(path, &mount.path) {
+                (0, rest) => Some(source.iter().chain(&rest).collect()),
+                (levels, rest) if rest.as_os_str().is_empty() => {
+                    source.ancestors().nth(levels).map(Path::to_owned)
+                }
+                _ => None,
+            });
+        shared
+            .filter(|_| !mount.was_shipped())
+            .map_or(Choice::Ship, Choice::Bind)
     }
 
     /// Adds a new volume for the directory of `mount`, if the mount needs one.
@@ -270,8 +349,11 @@ impl<'a> Chooser<'a> {
             return Ok(());
         }
         if mount.found == Found::Missing && (mount.must_exist || mount.was_shipped()) {
-            let reason =
-                if mount.must_exist { "create_host_path is false" } else { "the service uses a copy of it" };
+            let reason = if mount.must_exist {
+                "create_host_path is false"
+            } else {
+                "the service uses a copy of it"
+            };
             return Err(mount.error(format!("the path does not exist, but {reason}; create the path")));
         }
         if mount.read_only && (mount.found == Found::Content || mount.was_shipped()) {
@@ -279,8 +361,15 @@ impl<'a> Chooser<'a> {
         }
         let key = volume_key(&mount.project_dir, &mount.path);
         let name = self.name(&key);
-        if project.services.values().flat_map(|service| &service.volumes).any(|other| other.source == key) {
-            return Err(mount.error(format!("the directory needs the volume name {key}; rename that volume")));
+        if project
+            .services
+            .values()
+            .flat_map(|service| &service.volumes)
+            .any(|other| other.source == key)
+        {
+            return Err(mount.error(format!(
+                "the directory needs the volume name {key}; rename that volume"
+            )));
         }
         let is_inner =
             |other: &&str| other.starts_with(&format!("{name}.")) && !other.contains(".before-restore-");
@@ -291,31 +380,60 @@ impl<'a> Chooser<'a> {
             )));
         }
         let (dir, has_content) = (mount.path.clone(), mount.found == Found::Content);
-        self.new.insert(dir.clone(), NewVolume { name, dir, has_content, subpaths: BTreeSet::new() });
+        self.new.insert(
+            dir.clone(),
+            NewVolume {
+                name,
+                dir,
+                has_content,
+                subpaths: BTreeSet::new(),
+            },
+        );
         Ok(())
     }
 
     /// Records that a service mounts `subpath` of the volume `key`, which replaces `root`. Returns a description.
     fn use_volume(&mut self, root: &Path, key: &str, subpath: &Path) -> String {
         let (name, is_whole) = (self.name(key), subpath.as_os_str().is_empty());
-        let part = if is_whole { String::new() } else { format!("{} in ", subpath.display()) };
+        let part = if is_whole {
+            String::new()
+        } else {
+            format!("{} in ", subpath.display())
+        };
         if let Some(volume) = self.new.get_mut(root) {
             volume.subpaths.extend((!is_whole).then(|| subpath.to_owned()));
             return format!("becomes {part}the new volume {name}");
         }
-        let mut mounts = self.deployed.containers.values().flat_map(|container| &container.mounts);
+        let mut mounts = self
+            .deployed
+            .containers
+            .values()
+            .flat_map(|container| &container.mounts);
         let is_mounted = mounts.any(|mount| {
-            mount.source == name && mount.volume_options.iter().any(|it| Path::new(&it.subpath) == subpath)
+            mount.source == name
+                && mount
+                    .volume_options
+                    .iter()
+                    .any(|it| Path::new(&it.subpath) == subpath)
         });
-        let condition = if is_whole || is_mounted { "" } else { ", which must have that directory" };
+        let condition = if is_whole || is_mounted {
+            ""
+        } else {
+            ", which must have that directory"
+        };
         format!("is {part}the existing volume {name}{condition}; local files are not copied")
     }
 }
 
 /// Fails if a link leads out of the current project, or out of the project that `stack config` recorded in the mount.
 fn check_links(mount: &ClientMount<'_>, context: &LoadContext) -> Result<(), ComposeError> {
-    let recorded = LoadContext { top_dir: Some(mount.project_dir.clone()), ..context.clone() };
-    let checked = context.check_links(&mount.path).and_then(|()| recorded.check_links(&mount.path));
+    let recorded = LoadContext {
+        top_dir: Some(mount.project_dir.clone()),
+        ..context.clone()
+    };
+    let checked = context
+        .check_links(&mount.path)
+        .and_then(|()| recorded.check_links(&mount.path));
     checked.map_err(|error| mount.error(error))
 }
 
@@ -329,25 +447,47 @@ fn copy(
 ) -> Result<String, ship::ShipError> {
     if mount.found == Found::File {
         shipper.file(project, &mount.service, &mount.path, &mount.target)?;
-        let note = if mount.read_only { "" } else { "; tasks cannot write to it" };
+        let note = if mount.read_only {
+            ""
+        } else {
+            "; tasks cannot write to it"
+        };
         return Ok(format!("is copied to the nodes{note}"));
     }
-    let tree = ship::Tree { dir: &mount.path, project_dir: &mount.project_dir, volumes };
+    let tree = ship::Tree {
+        dir: &mount.path,
+        project_dir: &mount.project_dir,
+        volumes,
+    };
     let count = shipper.directory(project, &mount.service, &tree, &mount.target)?;
-    Ok(format!("is copied to the nodes ({count} {})", if count == 1 { "file" } else { "files" }))
+    Ok(format!(
+        "is copied to the nodes ({count} {})",
+        if count == 1 { "file" } else { "files" }
+    ))
 }
 
 /// Returns a mount of the volume `key` that, like a bind mount, is not filled with the image's files.
 pub fn volume_mount(key: &str, subpath: &Path) -> Mount {
-    let volume = Some(VolumeOptions { nocopy: true, subpath: subpath.display().to_string() });
-    Mount { kind: "volume".to_owned(), source: key.to_owned(), volume, ..Mount::default() }
+    let volume = Some(VolumeOptions {
+        nocopy: true,
+        subpath: subpath.display().to_string(),
+    });
+    Mount {
+        kind: "volume".to_owned(),
+        source: key.to_owned(),
+        volume,
+        ..Mount::default()
+    }
 }
 
 /// Returns the way from the directory `from` to `path`, as a number of `..` components and the remaining path.
 fn relative(from: &Path, path: &Path) -> (usize, PathBuf) {
-    let mut ways =
-        from.ancestors().enumerate().filter_map(|(up, dir)| Some((up, path.strip_prefix(dir).ok()?)));
-    ways.next().map_or((0, path.to_owned()), |(up, rest)| (up, rest.to_owned()))
+    let mut ways = from
+        .ancestors()
+        .enumerate()
+        .filter_map(|(up, dir)| Some((up, path.strip_prefix(dir).ok()?)));
+    ways.next()
+        .map_or((0, path.to_owned()), |(up, rest)| (up, rest.to_owned()))
 }
 
 /// Returns the name, without the stack prefix, of the volume that replaces `dir`. For example, `./data/db` becomes
@@ -356,11 +496,21 @@ fn relative(from: &Path, path: &Path) -> (usize, PathBuf) {
 /// The name is the only record of the choice after `stack rm`, so this function must never change.
 pub fn volume_key(project_dir: &Path, dir: &Path) -> String {
     let (levels, rest) = relative(project_dir, dir);
-    let first = if levels == 0 { "dir".to_owned() } else { format!("dir-up{levels}") };
+    let first = if levels == 0 {
+        "dir".to_owned()
+    } else {
+        format!("dir-up{levels}")
+    };
     let parts = rest.iter().map(|part| {
         let part = part.to_string_lossy();
-        let is_plain = part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-        if is_plain { part.into_owned() } else { ship::content_name("", &part) }
+        let is_plain = part
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        if is_plain {
+            part.into_owned()
+        } else {
+            ship::content_name("", &part)
+        }
     });
     std::iter::once(first).chain(parts).collect::<Vec<_>>().join(".")
 }

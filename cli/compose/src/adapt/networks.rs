@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use mesh_api::engine::network::HOST_NETWORK;
+use mesh_api::engine::network::{HOST_NETWORK, restriction_advice};
 
 use super::ignored;
 use crate::ComposeError;
 use crate::model::{DEFAULT_NETWORK, Network, Project, Service};
 
 pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<(), ComposeError> {
-    for (name, network) in project.networks.iter_mut().filter(|(_, network)| !network.external) {
+    for (name, network) in project
+        .networks
+        .iter_mut()
+        .filter(|(_, network)| !network.external)
+    {
         overlay(&format!("networks.{name}"), network, warnings)?;
     }
     let mut aliases = Vec::new();
@@ -24,7 +28,11 @@ pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<
         }
         for (at, link) in service.links.iter().enumerate() {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
-            aliases.push((format!("services.{name}.links.{at}"), target.to_owned(), alias.to_owned()));
+            aliases.push((
+                format!("services.{name}.links.{at}"),
+                target.to_owned(),
+                alias.to_owned(),
+            ));
         }
     }
     for (key, name, alias) in aliases {
@@ -49,9 +57,17 @@ pub fn replace_dots(
     let mut originals = BTreeMap::new();
     for (name, network) in &mut project.networks {
         let (key, scoped) = (format!("networks.{name}"), format!("{stack}_{name}"));
-        let original = if network.name.is_empty() { &scoped } else { &network.name }.clone();
+        let original = if network.name.is_empty() {
+            &scoped
+        } else {
+            &network.name
+        }
+        .clone();
         let label = original.replace('.', "-");
-        if let Some(other) = originals.insert(label.clone(), original.clone()).filter(|it| *it != original) {
+        if let Some(other) = originals
+            .insert(label.clone(), original.clone())
+            .filter(|it| *it != original)
+        {
             let message =
                 format!("{other} and {original} would both be named {label}; rename one of the networks");
             return Err(ComposeError::new(key, message));
@@ -67,22 +83,33 @@ pub fn replace_dots(
     Ok(())
 }
 
-/// Makes `network` an IPv4 overlay network. Fails if it has a driver other than `bridge` or `overlay`.
+/// Makes `network` an IPv4 overlay network. Fails if it has a driver other than `bridge` or `overlay`, or an
+/// option that restricts access.
 fn overlay(key: &str, network: &mut Network, warnings: &mut Vec<ComposeError>) -> Result<(), ComposeError> {
     if !matches!(network.driver.as_str(), "" | "bridge" | "overlay") {
         let message = "not supported: use `driver: overlay` with published ports, or `network_mode: host`";
         return Err(ComposeError::new(format!("{key}.driver"), message));
     }
     network.driver.clear();
-    for (option, _) in
-        network.driver_opts.extract_if(.., |option, _| option.starts_with("com.docker.network.bridge."))
+    for (option, value) in network
+        .driver_opts
+        .extract_if(.., |option, _| option.starts_with("com.docker.network.bridge."))
     {
-        warnings
-            .push(ignored(format!("{key}.driver_opts.{option}"), "the network is an overlay, not a bridge"));
+        let key = format!("{key}.driver_opts.{option}");
+        if let Some(advice) = restriction_advice(&option, &value, network.internal) {
+            return Err(ComposeError::new(key, format!("not supported: {advice}")));
+        }
+        warnings.push(ignored(key, "the network is an overlay, not a bridge"));
     }
-    for range in network.ipam.config.extract_if(.., |range| range.cidr.contains(':')) {
-        warnings
-            .push(ignored(format!("{key}.ipam.config"), &format!("{} is not an IPv4 subnet", range.cidr)));
+    for range in network
+        .ipam
+        .config
+        .extract_if(.., |range| range.cidr.contains(':'))
+    {
+        warnings.push(ignored(
+            format!("{key}.ipam.config"),
+            &format!("{} is not an IPv4 subnet", range.cidr),
+        ));
     }
     Ok(())
 }
@@ -95,8 +122,10 @@ fn network_mode(
     let hint = match service.network_mode.as_str() {
         HOST_NETWORK if !service.ports.is_empty() => {
             service.ports.clear();
-            warnings
-                .push(ignored(format!("{key}.ports"), "the service listens directly on the host network"));
+            warnings.push(ignored(
+                format!("{key}.ports"),
+                "the service listens directly on the host network",
+            ));
             return Ok(());
         }
         "" | "bridge" | "default" | HOST_NETWORK => return Ok(()),
@@ -105,7 +134,10 @@ fn network_mode(
             "tasks cannot share a network namespace; list a common network under `networks`, and connect by name"
         }
     };
-    Err(ComposeError::new(format!("{key}.network_mode"), format!("not supported: {hint}")))
+    Err(ComposeError::new(
+        format!("{key}.network_mode"),
+        format!("not supported: {hint}"),
+    ))
 }
 
 /// Adds a DNS alias on each network of the service.

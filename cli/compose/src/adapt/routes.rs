@@ -1,19 +1,20 @@
-//! Accepts the labels of routes, requests and holds under `labels`, where users of other proxies put them.
+//! Accepts mesh's service labels under `labels`, where users of Compose put all labels.
 
-use mesh_api::label::{Declared, HOLD, PROTOCOL, RETRY, Routes, TIMEOUT, route_option};
+use mesh_api::label::{Declared, Routes, ServiceValues, route_option};
 
 use crate::ComposeError;
 use crate::model::Service;
 
 /// Moves these labels to `deploy.labels`, where a change replaces no task. Fails if the two places disagree.
 pub fn adapt(service: &mut Service) -> Result<(), ComposeError> {
-    let is_moved = |key: &str| {
-        Routes::declaration(key).is_some()
-            || route_option(key).is_some()
-            || [HOLD, PROTOCOL, RETRY, TIMEOUT].contains(&key)
-    };
+    let is_moved = |key: &str| ServiceValues::declaration(key).is_some() || route_option(key).is_some();
     for (key, value) in service.labels.extract_if(.., |key, _| is_moved(key)) {
-        if service.deploy.labels.insert(key.clone(), value.clone()).is_some_and(|other| other != value) {
+        if service
+            .deploy
+            .labels
+            .insert(key.clone(), value.clone())
+            .is_some_and(|other| other != value)
+        {
             return Err(ComposeError::new(
                 "labels",
                 format!("{key} has another value under `deploy`; set it once"),
@@ -25,5 +26,10 @@ pub fn adapt(service: &mut Service) -> Result<(), ComposeError> {
 
 /// Returns whether the adapted service receives traffic from outside the cluster.
 pub fn is_public(service: &Service) -> bool {
-    !service.ports.is_empty() || service.deploy.labels.keys().any(|key| Routes::declaration(key).is_some())
+    !service.ports.is_empty()
+        || service
+            .deploy
+            .labels
+            .keys()
+            .any(|key| Routes::declaration(key).is_some())
 }

@@ -24,7 +24,10 @@ const ENTRIES_MAX: usize = 200;
 
 /// The options of the tmpfs that holds the mount points of a directory's files. The unusual size identifies the mount
 /// in later deployments.
-const DIRECTORY: TmpfsOptions = TmpfsOptions { size: 1020 << 10, mode: 0o755 };
+const DIRECTORY: TmpfsOptions = TmpfsOptions {
+    size: 1020 << 10,
+    mode: 0o755,
+};
 
 /// The reason why a path cannot be copied to the nodes.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +67,10 @@ pub struct Shipper<'a> {
 
 impl<'a> Shipper<'a> {
     pub fn new(context: &'a LoadContext) -> Self {
-        Self { context, sizes: BTreeMap::new() }
+        Self {
+            context,
+            sizes: BTreeMap::new(),
+        }
     }
 
     /// Mounts a copy of the file `path` at `target` in `service`.
@@ -87,7 +93,11 @@ impl<'a> Shipper<'a> {
         target: &str,
     ) -> Result<usize, ShipError> {
         let context = self.context;
-        let taken = project.services.get(service).map(|it| targets(it, target)).unwrap_or_default();
+        let taken = project
+            .services
+            .get(service)
+            .map(|it| targets(it, target))
+            .unwrap_or_default();
         let inside = |path: &Path| {
             let rest = path.strip_prefix(tree.dir).unwrap_or(path);
             Path::new(target).iter().chain(rest).collect::<PathBuf>()
@@ -107,12 +117,22 @@ impl<'a> Shipper<'a> {
             })?;
             // An empty subdirectory needs a mount of its own, because no file causes it to be created.
             if dir == tree.dir || entries.is_empty() {
-                let tmpfs = Mount { kind: "tmpfs".to_owned(), tmpfs: Some(DIRECTORY), ..Mount::default() };
+                let tmpfs = Mount {
+                    kind: "tmpfs".to_owned(),
+                    tmpfs: Some(DIRECTORY),
+                    ..Mount::default()
+                };
                 mounts.push(at(&dir, tmpfs));
             }
             entries.sort();
-            for path in entries.into_iter().filter(|path| is_visible(path) && !tree.volumes.contains(path)) {
-                if !(context.real_path)(&path).map_err(unreadable(&path))?.starts_with(&top) {
+            for path in entries
+                .into_iter()
+                .filter(|path| is_visible(path) && !tree.volumes.contains(path))
+            {
+                if !(context.real_path)(&path)
+                    .map_err(unreadable(&path))?
+                    .starts_with(&top)
+                {
                     return Err(ShipError::Escapes(path));
                 }
                 let file = (context.stat)(&path);
@@ -126,16 +146,31 @@ impl<'a> Shipper<'a> {
                 }
                 let base_name = path.file_name().unwrap_or_default().to_string_lossy();
                 let name = content_name(&volume_key(tree.project_dir, &path), &base_name);
-                self.add_file(project, service, name, &path, &inside(&path).display().to_string())?;
+                self.add_file(
+                    project,
+                    service,
+                    name,
+                    &path,
+                    &inside(&path).display().to_string(),
+                )?;
                 count += 1;
             }
         }
-        for dir in tree.volumes.iter().filter(|dir| dir.starts_with(tree.dir) && is_visible(dir)) {
+        for dir in tree
+            .volumes
+            .iter()
+            .filter(|dir| dir.starts_with(tree.dir) && is_visible(dir))
+        {
             let key = volume_key(tree.project_dir, dir);
             mounts.push(at(dir, volume_mount(&key, Path::new(""))));
             project.volumes.entry(key).or_default();
         }
-        project.services.entry(service.to_owned()).or_default().volumes.extend(mounts);
+        project
+            .services
+            .entry(service.to_owned())
+            .or_default()
+            .volumes
+            .extend(mounts);
         Ok(count)
     }
 
@@ -151,20 +186,37 @@ impl<'a> Shipper<'a> {
         let file = (self.context.stat)(path).ok_or_else(|| ShipError::Special(path.to_owned()))?;
         let content = match file.size {
             // A config or secret cannot be empty, but a template can produce an empty file.
-            0 => {
-                Content { inline: r#"{{""}}"#.into(), template_driver: "golang".into(), ..Content::default() }
-            }
-            1..=FILE_BYTES_MAX => Content { file: path.display().to_string(), ..Content::default() },
+            0 => Content {
+                inline: r#"{{""}}"#.into(),
+                template_driver: "golang".into(),
+                ..Content::default()
+            },
+            1..=FILE_BYTES_MAX => Content {
+                file: path.display().to_string(),
+                ..Content::default()
+            },
             _ => return Err(ShipError::FileTooLarge(path.to_owned())),
         };
         let service = project.services.entry(service.to_owned()).or_default();
-        let reference =
-            FileReference { source: name.clone(), target: target.into(), ..FileReference::default() };
+        let reference = FileReference {
+            source: name.clone(),
+            target: target.into(),
+            ..FileReference::default()
+        };
         // A file that is not world-readable may hold a private key. Store it as a secret, because the API reveals the
         // data of configs.
         if file.mode & 0o004 == 0 {
-            let (uid, gid, mode) = (file.uid.to_string(), file.gid.to_string(), Some(file.mode & 0o550));
-            service.secrets.push(FileReference { uid, gid, mode, ..reference });
+            let (uid, gid, mode) = (
+                file.uid.to_string(),
+                file.gid.to_string(),
+                Some(file.mode & 0o550),
+            );
+            service.secrets.push(FileReference {
+                uid,
+                gid,
+                mode,
+                ..reference
+            });
             project.secrets.insert(name, content);
         } else {
             let mode = Some(if file.mode & 0o111 == 0 { 0o444 } else { 0o555 });
@@ -176,23 +228,47 @@ impl<'a> Shipper<'a> {
 }
 
 fn unreadable(path: &Path) -> impl Fn(io::Error) -> ShipError {
-    move |error| ShipError::Read { path: path.to_owned(), error }
+    move |error| ShipError::Read {
+        path: path.to_owned(),
+        error,
+    }
 }
 
 /// Returns the paths below `target` at which `service` has other mounts, configs or secrets.
 fn targets(service: &Service, target: &str) -> Vec<PathBuf> {
     let mounts = service.volumes.iter().map(Mount::absolute_target);
-    let files = service.configs.iter().chain(&service.secrets).map(|file| file.target.clone());
+    let files = service
+        .configs
+        .iter()
+        .chain(&service.secrets)
+        .map(|file| file.target.clone());
     let paths = mounts.chain(files).map(PathBuf::from);
-    paths.filter(|path| path.starts_with(target) && path != Path::new(target)).collect()
+    paths
+        .filter(|path| path.starts_with(target) && path != Path::new(target))
+        .collect()
 }
 
 /// Returns whether `container`, the current spec of `service`, has a copied file or directory at `target`.
 pub fn is_shipped(container: &ContainerSpec, service: &str, target: &str) -> bool {
-    let secrets = container.secrets.iter().flatten().map(|secret| &secret.secret_name);
-    let mut names = secrets.chain(container.configs.iter().flatten().map(|config| &config.config_name));
-    let mounts = container.mounts.iter().filter(|mount| Path::new(&mount.target) == Path::new(target));
-    let mut sizes = mounts.filter_map(|mount| mount.tmpfs_options.as_ref()).map(|tmpfs| tmpfs.size_bytes);
+    let secrets = container
+        .secrets
+        .iter()
+        .flatten()
+        .map(|secret| &secret.secret_name);
+    let mut names = secrets.chain(
+        container
+            .configs
+            .iter()
+            .flatten()
+            .map(|config| &config.config_name),
+    );
+    let mounts = container
+        .mounts
+        .iter()
+        .filter(|mount| Path::new(&mount.target) == Path::new(target));
+    let mut sizes = mounts
+        .filter_map(|mount| mount.tmpfs_options.as_ref())
+        .map(|tmpfs| tmpfs.size_bytes);
     sizes.any(|size| size == DIRECTORY.size)
         || names.any(|name| name.contains(&content_name(service, target)))
 }
@@ -204,8 +280,13 @@ pub fn content_name(service: &str, target: &str) -> String {
     // This is the 32-bit FNV-1a hash. A different hash would rename the configs and secrets of existing stacks, so
     // their next deployment would restart the services.
     let bytes = service.bytes().chain([0]).chain(target.bytes());
-    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
     let letters = target.rsplit('/').next().unwrap_or_default().chars();
-    let stem: String = letters.map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).take(16).collect();
+    let stem: String = letters
+        .map(|it| if it.is_ascii_alphanumeric() { it } else { '-' })
+        .take(16)
+        .collect();
     format!("{stem}-{hash:08x}")
 }

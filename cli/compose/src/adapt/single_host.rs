@@ -16,12 +16,19 @@ pub fn adapt(project: &mut Project, warnings: &mut Vec<ComposeError>) -> Result<
     for (name, service) in &mut project.services {
         // Docker's DNS server resolves the hostname of a container.
         let hostname = service.hostname.clone();
-        let mut networks = service.networks.keys().filter_map(|name| project.networks.get(name));
+        let mut networks = service
+            .networks
+            .keys()
+            .filter_map(|name| project.networks.get(name));
         let is_on_host = service.network_mode == HOST_NETWORK || networks.any(|it| it.name == HOST_NETWORK);
         if hostname != *name && hostname.split('.').all(is_name) && !is_on_host {
             add_alias(service, &hostname);
         }
-        service.tmpfs.retain(|entry| tmpfs_volume(entry).map(|mount| service.volumes.push(mount)).is_none());
+        service.tmpfs.retain(|entry| {
+            tmpfs_volume(entry)
+                .map(|mount| service.volumes.push(mount))
+                .is_none()
+        });
     }
     Ok(())
 }
@@ -46,7 +53,11 @@ fn tmpfs_volume(entry: &str) -> Option<Mount> {
     is_needed.then(|| Mount {
         kind: "volume".to_owned(),
         target: target.to_owned(),
-        driver_opts: Some(options.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
+        driver_opts: Some(
+            options
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+        ),
         ..Mount::default()
     })
 }
@@ -55,7 +66,11 @@ fn tmpfs_volume(entry: &str) -> Option<Mount> {
 fn check_fixed_addresses(project: &Project) -> Result<(), ComposeError> {
     let mut owners = BTreeMap::new();
     for (name, service) in &project.services {
-        let addresses = service.networks.values().flatten().filter_map(|it| it.ipv4_address.as_str());
+        let addresses = service
+            .networks
+            .values()
+            .flatten()
+            .filter_map(|it| it.ipv4_address.as_str());
         owners.extend(addresses.map(|address| (address, name)));
     }
     for (name, service) in &project.services {
@@ -79,29 +94,49 @@ fn check_fixed_addresses(project: &Project) -> Result<(), ComposeError> {
 
 /// Returns the values in which a service can refer to an address, with their keys.
 fn texts(service: &Service) -> impl Iterator<Item = (&'static str, &String)> {
-    let lists = [("dns", &service.dns), ("extra_hosts", &service.extra_hosts), ("command", &service.command)];
-    let variables = service.environment.values().flatten().map(|text| ("environment", text));
-    lists.into_iter().flat_map(|(key, list)| list.iter().map(move |text| (key, text))).chain(variables)
+    let lists = [
+        ("dns", &service.dns),
+        ("extra_hosts", &service.extra_hosts),
+        ("command", &service.command),
+    ];
+    let variables = service
+        .environment
+        .values()
+        .flatten()
+        .map(|text| ("environment", text));
+    lists
+        .into_iter()
+        .flat_map(|(key, list)| list.iter().map(move |text| (key, text)))
+        .chain(variables)
 }
 
 /// Returns a warning for each absolute path through which services exchange files, unless all have constraints.
 fn shared_node_paths(project: &Project) -> Vec<ComposeError> {
     let mut users = BTreeMap::<&str, BTreeMap<&str, bool>>::new();
     for (name, service) in &project.services {
-        for mount in service.volumes.iter().filter(|it| it.kind == "bind" && it.client_path.is_none()) {
+        for mount in service
+            .volumes
+            .iter()
+            .filter(|it| it.kind == "bind" && it.client_path.is_none())
+        {
             *users.entry(&mount.source).or_default().entry(name).or_default() |= !mount.read_only;
         }
     }
     let warning = |(path, users): (&str, BTreeMap<&str, bool>)| {
         let (writer, _) = users.iter().find(|(_, writes)| **writes)?;
         let names: Vec<_> = users.keys().copied().collect();
-        let is_free =
-            names.iter().any(|name| project.services[*name].deploy.placement.constraints.is_empty());
+        let is_free = names
+            .iter()
+            .any(|name| project.services[*name].deploy.placement.constraints.is_empty());
         let message = format!(
             "{} mount {path}, but each node has its own; use a volume or a relative path, or constrain them to one node",
             names.join(", ")
         );
         (names.len() > 1 && is_free).then(|| ComposeError::new(format!("services.{writer}.volumes"), message))
     };
-    users.into_iter().filter(|(path, _)| !path.ends_with("/docker.sock")).filter_map(warning).collect()
+    users
+        .into_iter()
+        .filter(|(path, _)| !path.ends_with("/docker.sock"))
+        .filter_map(warning)
+        .collect()
 }

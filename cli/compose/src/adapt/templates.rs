@@ -17,19 +17,25 @@ const SAMPLE: &str = "xxxxxxxxxxxxxxxxxxxxxxxxx";
 pub fn escape(key: &str, text: &mut String, budget: &Budget) -> Option<ComposeError> {
     let rendered = text.contains("{{").then(|| render(text, budget))?;
     // `{{.}}` and `{{.Service}}` are valid, but print a whole map.
-    if rendered.as_ref().is_ok_and(|rendered| !rendered.contains("map[") || text.contains("map[")) {
+    if rendered
+        .as_ref()
+        .is_ok_and(|rendered| !rendered.contains("map[") || text.contains("map["))
+    {
         return None;
     }
     *text = text.replace("{{", r#"{{"{{"}}"#);
-    let error =
-        rendered.err().filter(|_| [".Service.", ".Node.", ".Task."].iter().any(|it| text.contains(it)))?;
+    let error = rendered.err().filter(|_| {
+        [".Service.", ".Node.", ".Task."]
+            .iter()
+            .any(|it| text.contains(it))
+    })?;
     Some(ComposeError::new(
         key,
         format!("taken literally, because it is not a valid Swarm template: {error}"),
     ))
 }
 
-/// Renders `text` with sample values for the fields that `mesh_core::template` defines.
+/// Renders `text` with sample values for the fields that `mesh_model::template` defines.
 fn render(text: &str, budget: &Budget) -> Result<String, TemplateError> {
     let platform = tmap! { "Architecture" => SAMPLE, "OS" => SAMPLE };
     let data = tmap! {
@@ -41,5 +47,8 @@ fn render(text: &str, budget: &Budget) -> Result<String, TemplateError> {
         Value::Map(labels) if labels.is_empty() => Ok(SAMPLE.to_value()),
         _ => map_field(value, name),
     };
-    Engine::new(budget, field, Value::clone).with_swarm_join().parse(text)?.render(&data, BUDGET)
+    Engine::new(budget, field, Value::clone)
+        .with_swarm_join()
+        .parse(text)?
+        .render(&data, BUDGET)
 }

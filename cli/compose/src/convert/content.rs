@@ -63,12 +63,24 @@ pub fn references(
     names: &Names<'_>,
 ) -> Result<Vec<(String, FileTarget)>, ComposeError> {
     let mut found = Vec::new();
-    for FileReference { source, target, uid, gid, mode } in references {
+    for FileReference {
+        source,
+        target,
+        uid,
+        gid,
+        mode,
+    } in references
+    {
         let content = contents
             .get(source)
             .ok_or_else(|| ComposeError::invalid(format!("undefined {kind} {source:?}")))?;
-        let or =
-            |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
+        let or = |text: &str, default: &str| {
+            if text.is_empty() {
+                default.to_owned()
+            } else {
+                text.to_owned()
+            }
+        };
         let file = FileTarget {
             name: or(target, source),
             uid: or(uid, "0"),

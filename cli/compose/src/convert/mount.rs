@@ -24,7 +24,10 @@ pub fn mount(mount: &Mount, names: &Names<'_>) -> Result<WireMount, ComposeError
         }),
         volume_options: mount.driver_opts.clone().map(|options| VolumeOptions {
             no_copy: true,
-            driver_config: Some(Driver { name: "local".to_owned(), options }),
+            driver_config: Some(Driver {
+                name: "local".to_owned(),
+                options,
+            }),
             ..VolumeOptions::default()
         }),
         tmpfs_options: mount.tmpfs.as_ref().map(|tmpfs| TmpfsOptions {
@@ -46,15 +49,22 @@ fn check_options(mount: &Mount) -> Result<(), ComposeError> {
         ("volume", mount.volume.is_some()),
         ("tmpfs", mount.tmpfs.is_some()),
     ];
-    if let Some((other, _)) = options.into_iter().find(|(kind, is_given)| *is_given && *kind != mount.kind) {
+    if let Some((other, _)) = options
+        .into_iter()
+        .find(|(kind, is_given)| *is_given && *kind != mount.kind)
+    {
         return Err(ComposeError::invalid(format!(
             "{other} options are incompatible with type {}",
             mount.kind
         )));
     }
     match (mount.kind.as_str(), mount.source.is_empty()) {
-        ("bind", true) => Err(ComposeError::invalid("invalid bind source, source cannot be empty")),
-        ("tmpfs", false) => Err(ComposeError::invalid("invalid tmpfs source, source must be empty")),
+        ("bind", true) => Err(ComposeError::invalid(
+            "invalid bind source, source cannot be empty",
+        )),
+        ("tmpfs", false) => Err(ComposeError::invalid(
+            "invalid tmpfs source, source must be empty",
+        )),
         _ => Ok(()),
     }
 }
@@ -71,10 +81,14 @@ fn volume(mount: &Mount, names: &Names<'_>) -> Result<(String, Option<VolumeOpti
     if let Some(configured) = &mount.volume {
         (options.no_copy, options.subpath) = (configured.nocopy, configured.subpath.clone());
     }
-    if !volume.external {
+    if volume.external {
+        options.labels = volume.labels.clone();
+    } else {
         options.labels = names.labels(&volume.labels);
-        let driver =
-            Driver { name: volume.driver.clone(), options: volume.driver_opts.clone().unwrap_or_default() };
+        let driver = Driver {
+            name: volume.driver.clone(),
+            options: volume.driver_opts.clone().unwrap_or_default(),
+        };
         options.driver_config = (driver != Driver::default()).then_some(driver);
     }
     Ok((names.scoped(source, &volume.name), Some(options)))

@@ -79,10 +79,14 @@ pub fn attachments(
     let mut attachments = Vec::new();
     if service.network_mode == HOST_NETWORK {
         if !service.networks.is_empty() {
-            return Err(ComposeError::invalid("network_mode: host cannot be combined with networks"));
+            return Err(ComposeError::invalid(
+                "network_mode: host cannot be combined with networks",
+            ));
         }
-        attachments
-            .push(NetworkAttachment { target: HOST_NETWORK.to_owned(), ..NetworkAttachment::default() });
+        attachments.push(NetworkAttachment {
+            target: HOST_NETWORK.to_owned(),
+            ..NetworkAttachment::default()
+        });
     }
     for network in network_names(service) {
         let known = names.project.networks.get(network);
@@ -91,10 +95,18 @@ pub fn attachments(
         }
         let target = names.scoped(network, known.map_or("", |network| &network.name));
         let configured = service.networks.get(network).and_then(Option::as_ref);
-        let mut aliases = configured.map(|configured| configured.aliases.clone()).unwrap_or_default();
+        let mut aliases = configured
+            .map(|configured| configured.aliases.clone())
+            .unwrap_or_default();
         aliases.extend(is_user_defined(&target).then(|| name.to_owned()));
-        let driver_opts = configured.map(|configured| configured.driver_opts.clone()).unwrap_or_default();
-        attachments.push(NetworkAttachment { target, aliases, driver_opts });
+        let driver_opts = configured
+            .map(|configured| configured.driver_opts.clone())
+            .unwrap_or_default();
+        attachments.push(NetworkAttachment {
+            target,
+            aliases,
+            driver_opts,
+        });
     }
     attachments.sort_by(|one, other| one.target.cmp(&other.target));
     Ok(attachments)

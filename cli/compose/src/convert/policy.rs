@@ -19,13 +19,32 @@ pub fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
         ));
     }
     let is_scheduled = deploy.mode.is_empty() && deploy.labels.contains_key(mesh_api::label::SCHEDULE);
-    match if is_scheduled { "replicated-job" } else { deploy.mode.as_str() } {
-        "" | "replicated" => Ok(ServiceMode { replicated: Some(Replicated { replicas }), ..none }),
-        "global" => Ok(ServiceMode { global: Some(Global {}), ..none }),
-        "global-job" => Ok(ServiceMode { global_job: Some(Global {}), ..none }),
+    match if is_scheduled {
+        "replicated-job"
+    } else {
+        deploy.mode.as_str()
+    } {
+        "" | "replicated" => Ok(ServiceMode {
+            replicated: Some(Replicated { replicas }),
+            ..none
+        }),
+        "global" => Ok(ServiceMode {
+            global: Some(Global {}),
+            ..none
+        }),
+        "global-job" => Ok(ServiceMode {
+            global_job: Some(Global {}),
+            ..none
+        }),
         "replicated-job" => {
-            let job = ReplicatedJob { max_concurrent: replicas, total_completions: replicas };
-            Ok(ServiceMode { replicated_job: Some(job), ..none })
+            let job = ReplicatedJob {
+                max_concurrent: replicas,
+                total_completions: replicas,
+            };
+            Ok(ServiceMode {
+                replicated_job: Some(job),
+                ..none
+            })
         }
         other => Err(ComposeError::invalid(format!(
             "unknown mode {other:?}; use replicated, global, replicated-job or global-job"
@@ -46,7 +65,9 @@ pub fn update(update: &Update) -> UpdateConfig {
 
 pub fn placement(placement: &model::Placement) -> Placement {
     let preference = |preference: &model::Preference| PlacementPreference {
-        spread: Some(Spread { spread_descriptor: preference.spread.clone() }),
+        spread: Some(Spread {
+            spread_descriptor: preference.spread.clone(),
+        }),
     };
     Placement {
         constraints: placement.constraints.clone(),
@@ -65,10 +86,16 @@ pub fn resources(resources: &model::Resources) -> Result<Resources, ComposeError
 }
 
 fn amount(amount: &Amount) -> Result<ResourceAmount, ComposeError> {
-    let discrete =
-        amount.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
+    let discrete = amount
+        .generic_resources
+        .iter()
+        .filter_map(|resource| resource.discrete_resource_spec.as_ref());
     Ok(ResourceAmount {
-        nano_cpus: if amount.cpus.is_empty() { 0 } else { units::cpus(&amount.cpus)? },
+        nano_cpus: if amount.cpus.is_empty() {
+            0
+        } else {
+            units::cpus(&amount.cpus)?
+        },
         memory_bytes: amount.memory,
         pids: amount.pids,
         generic_resources: discrete
@@ -122,19 +149,26 @@ pub fn restart(service: &Service) -> Result<Option<RestartPolicy>, ComposeError>
 /// Fails if a loopback port has no published port number. Also fails if a port is bound to another specific host
 /// address, because ignoring that address would expose the port on all interfaces.
 pub fn loopback_ports(service: &Service) -> Result<Vec<String>, ComposeError> {
-    let restricted =
-        service.ports.iter().filter(|port| !matches!(port.host_ip.as_str(), "" | "0.0.0.0" | "::"));
+    let restricted = service
+        .ports
+        .iter()
+        .filter(|port| !matches!(port.host_ip.as_str(), "" | "0.0.0.0" | "::"));
     let entry = |port: &Port| match (port.host_ip.as_str(), port.published) {
         ("127.0.0.1", 0) => Err(ComposeError::invalid(format!(
-            "container port {} needs a host port, as in 127.0.0.1:8080:80",
+            "container port {} is published only on 127.0.0.1, so it needs a host port, as in 127.0.0.1:8080:80",
             port.target
         ))),
-        ("127.0.0.1", number) => {
-            Ok(format!("{number}/{}", if port.protocol.is_empty() { "tcp" } else { &port.protocol }))
-        }
+        ("127.0.0.1", number) => Ok(format!(
+            "{number}/{}",
+            if port.protocol.is_empty() {
+                "tcp"
+            } else {
+                &port.protocol
+            }
+        )),
         (address, _) => Err(ComposeError::invalid(format!(
             "host address {address} is not supported, because a port is published on every node; use 127.0.0.1, or \
-             remove the address to publish the port on all addresses"
+             remove the address and list the clients in a label, such as `mesh.clients: 10.8.0.0/24` for a VPN"
         ))),
     };
     restricted.map(entry).collect()
@@ -152,5 +186,8 @@ pub fn endpoint(service: &Service) -> EndpointSpec {
     ports.sort_by_key(|port| port.published_port);
     // Remove duplicates, because a Compose file can list a port once for IPv4 and once for IPv6.
     ports.dedup();
-    EndpointSpec { mode: service.deploy.endpoint_mode.to_lowercase(), ports }
+    EndpointSpec {
+        mode: service.deploy.endpoint_mode.to_lowercase(),
+        ports,
+    }
 }

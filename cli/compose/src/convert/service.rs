@@ -26,7 +26,10 @@ pub fn spec(
     context: &LoadContext,
 ) -> Result<ServiceSpec, ComposeError> {
     if service.image.is_empty() {
-        return Err(ComposeError::new("image", "no image specified; set `image` or `build`"));
+        return Err(ComposeError::new(
+            "image",
+            "no image specified; set `image` or `build`",
+        ));
     }
     let deploy = &service.deploy;
     let mut labels = names.labels(&deploy.labels);
@@ -40,14 +43,23 @@ pub fn spec(
         format!("{}:{condition}", names.service(other))
     });
     append(&mut labels, DEPENDS_ON, dependencies);
-    append(&mut labels, LOOPBACK_PORTS, policy::loopback_ports(service).map_err(at("ports"))?);
-    for (_, name) in labels.iter_mut().filter(|(key, value)| names_route_secret(key, value)) {
+    append(
+        &mut labels,
+        LOOPBACK_PORTS,
+        policy::loopback_ports(service).map_err(at("ports"))?,
+    );
+    for (_, name) in labels
+        .iter_mut()
+        .filter(|(key, value)| names_route_secret(key, value))
+    {
         if let Some(secret) = names.project.secrets.get(name) {
             *name = names.scoped(name, &secret.name);
         }
     }
-    let log_driver =
-        |logging: &Logging| LogDriver { name: logging.driver.clone(), options: logging.options.clone() };
+    let log_driver = |logging: &Logging| LogDriver {
+        name: logging.driver.clone(),
+        options: logging.options.clone(),
+    };
     Ok(ServiceSpec {
         name: names.service(name),
         labels,
@@ -71,7 +83,10 @@ pub fn spec(
 /// Appends `entries` to a label whose value is a comma-separated list.
 fn append(labels: &mut Map, label: &str, entries: impl IntoIterator<Item = String>) {
     for entry in entries {
-        labels.entry(label.to_owned()).and_modify(|list| *list = format!("{list},{entry}")).or_insert(entry);
+        labels
+            .entry(label.to_owned())
+            .and_modify(|list| *list = format!("{list},{entry}"))
+            .or_insert(entry);
     }
 }
 
@@ -97,22 +112,35 @@ fn container(
         read_only: service.read_only,
         init: service.init,
         isolation: service.isolation.clone(),
-        privileges: service
-            .credential_spec
-            .as_ref()
-            .map(|spec| Privileges { credential_spec: Some(json!(spec)), ..Privileges::default() }),
+        privileges: service.credential_spec.as_ref().map(|spec| Privileges {
+            credential_spec: Some(json!(spec)),
+            ..Privileges::default()
+        }),
         tty: service.tty,
         open_stdin: service.stdin_open,
         mounts: mounts.collect::<Result<_, _>>().map_err(at("volumes"))?,
-        healthcheck: service.healthcheck.as_ref().map(healthcheck).transpose().map_err(at("healthcheck"))?,
-        hosts: service.extra_hosts.iter().filter_map(|host| host_line(host)).collect(),
+        healthcheck: service
+            .healthcheck
+            .as_ref()
+            .map(healthcheck)
+            .transpose()
+            .map_err(at("healthcheck"))?,
+        hosts: service
+            .extra_hosts
+            .iter()
+            .filter_map(|host| host_line(host))
+            .collect(),
         dns_config: dns(service),
         secrets: secrets(service, names).map_err(at("secrets"))?,
         configs: configs(service, names).map_err(at("configs"))?,
         sysctls: service.sysctls.clone(),
         capability_add,
         capability_drop,
-        ulimits: service.ulimits.iter().map(|(name, limit)| ulimit(name, limit)).collect(),
+        ulimits: service
+            .ulimits
+            .iter()
+            .map(|(name, limit)| ulimit(name, limit))
+            .collect(),
         oom_score_adj: service.oom_score_adj,
     })
 }
@@ -144,7 +172,11 @@ fn labels(service: &Service, context: &LoadContext) -> Result<Map, ComposeError>
 fn environment(service: &Service) -> Vec<String> {
     let variables = service.environment.iter();
     let mut lines: Vec<_> = variables
-        .map(|(name, value)| value.as_ref().map_or_else(|| name.clone(), |value| format!("{name}={value}")))
+        .map(|(name, value)| {
+            value
+                .as_ref()
+                .map_or_else(|| name.clone(), |value| format!("{name}={value}"))
+        })
         .collect();
     lines.sort();
     lines
@@ -154,8 +186,15 @@ fn environment(service: &Service) -> Vec<String> {
 /// capability that is then in both lists is removed from the drop list.
 fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let set = |names: &[String]| -> BTreeSet<String> {
-        let names: BTreeSet<_> = names.iter().filter_map(|name| capability(name.trim()).ok()).collect();
-        if names.contains("ALL") { BTreeSet::from(["ALL".to_owned()]) } else { names }
+        let names: BTreeSet<_> = names
+            .iter()
+            .filter_map(|name| capability(name.trim()).ok())
+            .collect();
+        if names.contains("ALL") {
+            BTreeSet::from(["ALL".to_owned()])
+        } else {
+            names
+        }
     };
     let (add, drop) = (set(add), set(drop));
     let drop = drop.difference(&add).cloned().collect();
@@ -174,14 +213,20 @@ fn healthcheck(check: &Healthcheck) -> Result<WireHealthcheck, ComposeError> {
         });
     }
     if !check.test.is_empty() {
-        return Err(ComposeError::invalid("test and disable can't be set at the same time"));
+        return Err(ComposeError::invalid(
+            "test and disable can't be set at the same time",
+        ));
     }
-    Ok(WireHealthcheck { test: vec!["NONE".to_owned()], ..WireHealthcheck::default() })
+    Ok(WireHealthcheck {
+        test: vec!["NONE".to_owned()],
+        ..WireHealthcheck::default()
+    })
 }
 
 /// Converts a host entry of the form `HOST:IP` into a line for `/etc/hosts`, `IP HOST`.
 fn host_line(host: &str) -> Option<String> {
-    host.split_once(':').map(|(name, address)| format!("{address} {name}"))
+    host.split_once(':')
+        .map(|(name, address)| format!("{address} {name}"))
 }
 
 fn dns(service: &Service) -> Option<DnsConfig> {
@@ -198,19 +243,29 @@ fn ulimit(name: &str, limit: &Ulimit) -> WireUlimit {
         Ulimit::Single(limit) => (limit, limit),
         Ulimit::Pair { soft, hard } => (soft, hard),
     };
-    WireUlimit { name: name.to_owned(), hard, soft }
+    WireUlimit {
+        name: name.to_owned(),
+        hard,
+        soft,
+    }
 }
 
 fn secrets(service: &Service, names: &Names<'_>) -> Result<Option<Vec<SecretReference>>, ComposeError> {
     let found = content::references("secret", &service.secrets, &names.project.secrets, names)?;
-    let reference =
-        |(secret_name, file)| SecretReference { file: Some(file), secret_name, ..SecretReference::default() };
+    let reference = |(secret_name, file)| SecretReference {
+        file: Some(file),
+        secret_name,
+        ..SecretReference::default()
+    };
     Ok((!found.is_empty()).then(|| found.into_iter().map(reference).collect()))
 }
 
 fn configs(service: &Service, names: &Names<'_>) -> Result<Option<Vec<ConfigReference>>, ComposeError> {
     let found = content::references("config", &service.configs, &names.project.configs, names)?;
-    let reference =
-        |(config_name, file)| ConfigReference { file: Some(file), config_name, ..ConfigReference::default() };
+    let reference = |(config_name, file)| ConfigReference {
+        file: Some(file),
+        config_name,
+        ..ConfigReference::default()
+    };
     Ok((!found.is_empty()).then(|| found.into_iter().map(reference).collect()))
 }

@@ -55,7 +55,10 @@ pub static SERVICE: Keys = keys(&[
     key("environment", Shape::Variables),
     key("env_file", Shape::Paths(&ENV_FILE)),
     key("expose", Shape::StringList),
-    ignored("external_links", "attach both services to the same external network"),
+    ignored(
+        "external_links",
+        "attach both services to the same external network",
+    ),
     key("extra_hosts", Shape::Hosts),
     key("hostname", Shape::Text),
     key("healthcheck", Shape::Mapping(&HEALTHCHECK)).keep_blank(),
@@ -86,7 +89,7 @@ pub static SERVICE: Keys = keys(&[
     key("ulimits", Shape::Ulimits),
     key("user", Shape::Text),
     key("oom_score_adj", Shape::Integer),
-    ignored("userns_mode", "use `user` to run the task without root"),
+    key("userns_mode", Shape::Text),
     key("volumes", Shape::Volumes),
     key("working_dir", Shape::Text),
     key("cpus", Shape::Text),
@@ -112,8 +115,14 @@ pub static SERVICE: Keys = keys(&[
     ignored("cpu_rt_runtime", CPU_LIMIT),
     ignored("cpu_shares", CPU_LIMIT),
     ignored("cpuset", CPU_LIMIT),
-    ignored("develop", "files are not synchronized; deploy a new image instead"),
-    ignored("device_cgroup_rules", "devices under `devices` are allowed automatically"),
+    ignored(
+        "develop",
+        "files are not synchronized; deploy a new image instead",
+    ),
+    ignored(
+        "device_cgroup_rules",
+        "devices under `devices` are allowed automatically",
+    ),
     ignored("mem_swappiness", MEMORY_LIMIT),
     ignored("memswap_limit", MEMORY_LIMIT),
     ignored("oom_kill_disable", MEMORY_LIMIT),
@@ -130,6 +139,11 @@ pub static SERVICE: Keys = keys(&[
         "post_start",
         "run the command from the entrypoint, or as a job that depends on this service",
     ),
+    unsupported(
+        "pre_start",
+        "move each command to a service of its own with the same image, and list that service under `depends_on` with \
+         `condition: service_completed_successfully`",
+    ),
     unsupported("pre_stop", "handle `stop_signal` in the entrypoint"),
     unsupported("provider", MODELS),
     unsupported(
@@ -138,7 +152,10 @@ pub static SERVICE: Keys = keys(&[
     ),
     unsupported("use_api_socket", "bind-mount /run/meshd.sock under `volumes`"),
     unsupported("volume_driver", "set `driver` on a top-level volume"),
-    unsupported("volumes_from", "define a top-level volume, and list it under `volumes` in each service"),
+    unsupported(
+        "volumes_from",
+        "define a top-level volume, and list it under `volumes` in each service",
+    ),
 ]);
 
 static EXTENDS: Keys = keys(&[key("service", Shape::Text), key("file", Shape::Text)]);
@@ -150,7 +167,14 @@ static ENV_FILE: Keys = keys(&[
 ]);
 
 pub static DEPENDENCY: Keys = keys(&[
-    key("condition", Shape::OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
+    key(
+        "condition",
+        Shape::OneOf(&[
+            "service_started",
+            "service_healthy",
+            "service_completed_successfully",
+        ]),
+    ),
     key("required", Shape::Boolean).keep_blank(),
     ignored(
         "restart",
@@ -159,11 +183,17 @@ pub static DEPENDENCY: Keys = keys(&[
 ])
 .optional();
 
-pub static DEVICE: Keys =
-    keys(&[key("source", Shape::Text), key("target", Shape::Text), key("permissions", Shape::Text)]);
+pub static DEVICE: Keys = keys(&[
+    key("source", Shape::Text),
+    key("target", Shape::Text),
+    key("permissions", Shape::Text),
+]);
 
-static CREDENTIAL_SPEC: Keys =
-    keys(&[key("config", Shape::Text), key("file", Shape::Text), key("registry", Shape::Text)]);
+static CREDENTIAL_SPEC: Keys = keys(&[
+    key("config", Shape::Text),
+    key("file", Shape::Text),
+    key("registry", Shape::Text),
+]);
 
 static HEALTHCHECK: Keys = keys(&[
     key("test", Shape::Test),
@@ -204,8 +234,11 @@ static RESOURCES: Keys = keys(&[
     key("reservations", Shape::Mapping(&RESERVATIONS)).keep_blank(),
 ]);
 
-static LIMITS: Keys =
-    keys(&[key("cpus", Shape::Text), key("memory", Shape::Size), key("pids", Shape::Integer)]);
+static LIMITS: Keys = keys(&[
+    key("cpus", Shape::Text),
+    key("memory", Shape::Size),
+    key("pids", Shape::Integer),
+]);
 
 static RESERVATIONS: Keys = keys(&[
     key("cpus", Shape::Text),
@@ -255,7 +288,10 @@ pub static VOLUME_MOUNT: Keys = Keys {
         key("bind", Shape::Mapping(&BIND)).keep_blank(),
         key("volume", Shape::Mapping(&NO_COPY)).keep_blank(),
         key("tmpfs", Shape::Mapping(&TMPFS)).keep_blank(),
-        unsupported("image", "copy the files into the service's image, or use a config"),
+        unsupported(
+            "image",
+            "copy the files into the service's image, or use a config",
+        ),
     ],
 
     required: &["type"],
@@ -266,7 +302,10 @@ static BIND: Keys = keys(&[
     key("propagation", Shape::Text),
     ignored("selinux", SELINUX),
     key("create_host_path", Shape::Boolean).keep_blank(),
-    unsupported("recursive", "mounts below the source are always included; remove the key"),
+    unsupported(
+        "recursive",
+        "mounts below the source are always included; remove the key",
+    ),
 ]);
 
 static NO_COPY: Keys = keys(&[

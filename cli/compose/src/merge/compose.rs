@@ -19,9 +19,10 @@ pub fn merge_fields(shape: &Shape, base: &mut Fields, over: Fields) {
         let is_replaced = match (shape, inner) {
             (Shape::Variables | Shape::Ulimits, _) | (_, Shape::Command | Shape::Test) => true,
             // Logging options are specific to a driver.
-            (Shape::Mapping(_), _) if name == "logging" => {
-                base.get("driver").zip(over.get("driver")).is_some_and(|(old, new)| old != new)
-            }
+            (Shape::Mapping(_), _) if name == "logging" => base
+                .get("driver")
+                .zip(over.get("driver"))
+                .is_some_and(|(old, new)| old != new),
             _ => false,
         };
         match (base, over) {
@@ -31,8 +32,11 @@ pub fn merge_fields(shape: &Shape, base: &mut Fields, over: Fields) {
             (Value::Array(base), Value::Array(over)) if name == "config" => merge_subnets(base, over),
             (Value::Array(base), Value::Array(over)) => {
                 // Skip repeated items only in extensions. `normalize` handles the other lists.
-                let known: BTreeSet<_> =
-                    base.iter().filter(|_| matches!(inner, Shape::Text)).map(Value::to_string).collect();
+                let known: BTreeSet<_> = base
+                    .iter()
+                    .filter(|_| matches!(inner, Shape::Text))
+                    .map(Value::to_string)
+                    .collect();
                 base.extend(over.into_iter().filter(|item| !known.contains(&item.to_string())));
             }
             (base, over) => *base = over,
@@ -88,12 +92,23 @@ fn identity(key: &Key, item: &Value) -> Option<Value> {
     let text = |name: &str, default: &'static str| item[name].as_str().unwrap_or(default);
     Some(match key.shape {
         Shape::Ports => {
-            json!([text("host_ip", "0.0.0.0"), item["published"], item["target"], text("protocol", "tcp")])
+            json!([
+                text("host_ip", "0.0.0.0"),
+                item["published"],
+                item["target"],
+                text("protocol", "tcp")
+            ])
         }
         Shape::Volumes => text("target", "").trim_end_matches('/').into(),
         Shape::Files => {
-            let dir = std::path::Path::new(if key.name == "secrets" { "/run/secrets" } else { "/" });
-            dir.join(item.get("target").unwrap_or(&item["source"]).as_str()?).to_str().into()
+            let dir = std::path::Path::new(if key.name == "secrets" {
+                "/run/secrets"
+            } else {
+                "/"
+            });
+            dir.join(item.get("target").unwrap_or(&item["source"]).as_str()?)
+                .to_str()
+                .into()
         }
         Shape::Devices => item.as_str()?.split(':').take(2).last().into(),
         Shape::Paths(_) => item.get("path").unwrap_or(item).clone(),
@@ -106,7 +121,11 @@ fn identity(key: &Key, item: &Value) -> Option<Value> {
 /// Returns the schema of the entry `name` of a mapping with the schema `shape`. The result has an empty name if the user
 /// chooses the entry's name.
 fn key(shape: &Shape, name: &str) -> Key {
-    let free = |shape| Key { name: "", shape, keeps_blank: true };
+    let free = |shape| Key {
+        name: "",
+        shape,
+        keeps_blank: true,
+    };
     match (shape, shape.keys()) {
         (Shape::Named(_) | Shape::Networks | Shape::Dependencies | Shape::Ulimits, Some(keys)) => {
             free(Shape::Mapping(keys))

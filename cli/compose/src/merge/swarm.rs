@@ -30,7 +30,11 @@ pub fn merge(base: &mut Fields, over: Fields) {
         if section.starts_with("x-") {
             continue;
         }
-        let Some(existing) = base.entry(section.clone()).or_insert_with(|| json!({})).as_object_mut() else {
+        let Some(existing) = base
+            .entry(section.clone())
+            .or_insert_with(|| json!({}))
+            .as_object_mut()
+        else {
             continue;
         };
         for (name, entry) in entries {
@@ -79,7 +83,9 @@ fn merge_fields(keys: &Keys, base: &mut Fields, over: Fields) {
 /// Merges the value `over` from an override file into the value `base` from the base file. `key` is the schema of the
 /// Compose key that holds the values, or `None` for an `x-` extension.
 fn merge_value(key: Option<&Key>, base: &mut Value, over: Value) {
-    let Some(key) = key else { return merge_extension(base, over) };
+    let Some(key) = key else {
+        return merge_extension(base, over);
+    };
     match (&key.shape, key.shape.keys(), base, over) {
         (Shape::Command | Shape::Test, _, base, over) if !is_blank(&over) => *base = over,
         (Shape::Ports | Shape::Volumes | Shape::Files, _, Value::Array(base), Value::Array(over)) => {
@@ -141,14 +147,24 @@ fn merge_networks(base: &mut Fields, over: Fields) {
 fn merge_by_key(shape: &Shape, base: &mut Vec<Value>, over: Vec<Value>) {
     let mut merged: Vec<Value> = Vec::new();
     for item in base.drain(..).chain(over) {
-        match merged.iter_mut().find(|existing| merge_key(shape, existing) == merge_key(shape, &item)) {
+        match merged
+            .iter_mut()
+            .find(|existing| merge_key(shape, existing) == merge_key(shape, &item))
+        {
             Some(existing) => *existing = item,
             None => merged.push(item),
         }
     }
     merged.sort_by_key(|item| {
         let (number, text, _) = merge_key(shape, item);
-        (number, if matches!(shape, Shape::Ports) { String::new() } else { text })
+        (
+            number,
+            if matches!(shape, Shape::Ports) {
+                String::new()
+            } else {
+                text
+            },
+        )
     });
     *base = merged;
 }
@@ -158,9 +174,19 @@ fn merge_by_key(shape: &Shape, base: &mut Vec<Value>, over: Vec<Value>) {
 /// A port is identified by its published port number and protocol. If it has no published port number, its target port
 /// is used as well. A mount is identified by its target, and a secret or config by its source.
 fn merge_key(shape: &Shape, item: &Value) -> (u64, String, u64) {
-    let text = |name: &str| item.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let text = |name: &str| {
+        item.get(name)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
     let number = |name: &str| item.get(name).and_then(Value::as_u64).unwrap_or_default();
-    let protocol = || item.get("protocol").and_then(Value::as_str).unwrap_or("tcp").to_owned();
+    let protocol = || {
+        item.get("protocol")
+            .and_then(Value::as_str)
+            .unwrap_or("tcp")
+            .to_owned()
+    };
     match shape {
         Shape::Ports => match number("published") {
             0 => (0, protocol(), number("target")),

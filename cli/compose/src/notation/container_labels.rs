@@ -35,21 +35,30 @@ pub fn set_shm_size(labels: &mut Map, bytes: i64) {
 /// Adds a device, given as `HOST_PATH[:CONTAINER_PATH][:PERMISSIONS]`. It replaces a device with the same container path.
 pub fn add_device(labels: &mut Map, device: &str) {
     remove_device(labels, device);
-    let list = labels.get(DEVICES).map_or_else(|| device.to_owned(), |others| format!("{others},{device}"));
+    let list = labels
+        .get(DEVICES)
+        .map_or_else(|| device.to_owned(), |others| format!("{others},{device}"));
     set(labels, DEVICES, Some(list));
 }
 
 /// Removes the device that has the same container path as `device`.
 pub fn remove_device(labels: &mut Map, device: &str) {
     let Some(list) = labels.get(DEVICES) else { return };
-    let kept: Vec<_> =
-        list.split(',').filter(|known| container_path(known) != container_path(device)).collect();
+    let kept: Vec<_> = list
+        .split(',')
+        .filter(|known| container_path(known) != container_path(device))
+        .collect();
     let list = (!kept.is_empty()).then(|| kept.join(","));
     set(labels, DEVICES, list);
 }
 
 fn container_path(device: &str) -> Option<&str> {
-    device.trim().split(':').take(2).filter(|part| part.starts_with('/')).last()
+    device
+        .trim()
+        .split(':')
+        .take(2)
+        .filter(|part| part.starts_with('/'))
+        .last()
 }
 
 /// Returns the name of the container label that stores a `--security-opt` option. `option` is `NAME`, `NAME=VALUE` or
@@ -59,7 +68,9 @@ pub fn security_opt_label(option: &str) -> Result<String, SecurityOptError> {
         Some(name @ ("apparmor" | "label" | "no-new-privileges" | "seccomp")) => {
             Ok(format!("{SECURITY_OPT_PREFIX}{name}"))
         }
-        _ => Err(SecurityOptError::Unsupported { option: option.to_owned() }),
+        _ => Err(SecurityOptError::Unsupported {
+            option: option.to_owned(),
+        }),
     }
 }
 
@@ -74,10 +85,19 @@ pub fn security_opt(
     let label = security_opt_label(option)?;
     let value = match option.split_once(['=', ':']) {
         None if label == NO_NEW_PRIVILEGES => "on".to_owned(),
-        None | Some((_, "")) => return Err(SecurityOptError::NoValue { option: option.to_owned() }),
+        None | Some((_, "")) => {
+            return Err(SecurityOptError::NoValue {
+                option: option.to_owned(),
+            });
+        }
         Some(("seccomp", path)) if !matches!(path, "builtin" | "unconfined") => {
             let profile = serde_json::from_str::<serde_json::Value>(&read(path)?);
-            profile.map_err(|error| SecurityOptError::Profile { path: path.to_owned(), error })?.to_string()
+            profile
+                .map_err(|error| SecurityOptError::Profile {
+                    path: path.to_owned(),
+                    error,
+                })?
+                .to_string()
         }
         Some((_, value)) => value.to_owned(),
     };

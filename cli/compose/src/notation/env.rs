@@ -1,11 +1,24 @@
 //! Parses environment variables and environment files.
 
 use super::ValueError;
+pub use crate::dotenv::SyntaxError;
 
-/// Returns the lines of an environment file, without blank lines, comments and the byte order mark.
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'))
+/// Parses an environment file without interpreting quotes or variables. `lookup` supplies the values of bare names.
+pub fn file(
+    text: &str,
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<(String, String)>, SyntaxError> {
+    let mut variables = Vec::new();
+    for (text, line) in text.lines().map(str::trim_start).zip(1..) {
+        if text.is_empty() || text.starts_with('#') {
+            continue;
+        }
+        if mesh_text::is_damaged(text) {
+            return Err(SyntaxError::Encoding { line });
+        }
+        variables.extend(variable(text, &lookup).map_err(|_| SyntaxError::Name { line })?);
+    }
+    Ok(variables)
 }
 
 /// Parses `KEY=value`, or a bare `KEY` whose value comes from `lookup`. Returns `None` if `lookup` finds no value,
@@ -21,7 +34,12 @@ pub fn variable(
         None => (text, lookup(text)),
     };
     if key.is_empty() || key.contains(char::is_whitespace) {
-        return Err(ValueError::invalid("environment variable", text, "expected KEY=value"));
+        let name = key.split_whitespace().next().unwrap_or_default();
+        return Err(ValueError::invalid(
+            "environment variable",
+            name,
+            "expected KEY=value, without spaces in KEY",
+        ));
     }
     Ok(value.map(|value| (key.to_owned(), value)))
 }

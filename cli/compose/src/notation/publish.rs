@@ -8,6 +8,10 @@ use mesh_api::engine::service::PortConfig;
 
 use super::ValueError;
 
+/// Maximum number of published ports of a service, which the managers enforce too.
+pub const PORTS_MAX: u32 = 2048;
+pub const TOO_MANY_PORTS: &str = "a service can publish at most 2048 ports; for more, use the host network";
+
 /// Parses one `--publish` value, expanding port ranges. Fails if the value is malformed, has a host address or uses
 /// SCTP.
 pub fn publish(text: &str) -> Result<Vec<PortConfig>, ValueError> {
@@ -18,11 +22,14 @@ pub fn publish(text: &str) -> Result<Vec<PortConfig>, ValueError> {
     let ShortForm { address, ports } = parse_short(text).map_err(invalid)?;
     if address.is_some() {
         return Err(invalid(ValueError::Rule(
-            "a host address is not supported: remove it to publish the port on all addresses, and add the label \
-             mesh.loopback-ports=PORT/tcp to publish it only on 127.0.0.1",
+            "a host address is not supported: remove it, and keep the port private with --allow-client SUBNET, or with \
+             the label mesh.loopback-ports=PORT/tcp for 127.0.0.1",
         )));
     }
-    ports.iter().try_for_each(|port| check_protocol(&port.protocol)).map_err(invalid)?;
+    ports
+        .iter()
+        .try_for_each(|port| check_protocol(&port.protocol))
+        .map_err(invalid)?;
     Ok(ports)
 }
 
@@ -51,7 +58,11 @@ fn parse_long(text: &str) -> Result<PortConfig, ValueError> {
             }
             "mode" if matches!(value, "ingress" | "host") => value.clone_into(&mut port.publish_mode),
             "mode" => {
-                return Err(ValueError::invalid("publish mode value", value, "expected ingress or host"));
+                return Err(ValueError::invalid(
+                    "publish mode value",
+                    value,
+                    "expected ingress or host",
+                ));
             }
             other => {
                 return Err(ValueError::UnknownField {
@@ -91,7 +102,10 @@ pub fn parse_short(text: &str) -> Result<ShortForm, ValueError> {
         publish_mode: "ingress".to_owned(),
         ..PortConfig::default()
     };
-    Ok(ShortForm { address: address.transpose()?, ports: pairs.into_iter().map(port).collect() })
+    Ok(ShortForm {
+        address: address.transpose()?,
+        ports: pairs.into_iter().map(port).collect(),
+    })
 }
 
 /// Expands two port ranges into (published, target) pairs. If `published` is `None`, each published port is 0, which
@@ -107,7 +121,9 @@ fn pairs(
         None => Ok(targets.map(|target| (0, target)).collect()),
         Some(published) if length(target) == 0 => Ok(published.map(|port| (port, *target.start())).collect()),
         Some(published) if length(&published) == length(target) => Ok(published.zip(targets).collect()),
-        Some(_) => Err(ValueError::Rule("the published and target port ranges must have the same length")),
+        Some(_) => Err(ValueError::Rule(
+            "the published and target port ranges must have the same length",
+        )),
     }
 }
 
@@ -123,14 +139,25 @@ fn protocol(word: &str) -> Result<String, ValueError> {
 }
 
 fn check_protocol(word: &str) -> Result<(), ValueError> {
-    if word == "sctp" { Err(ValueError::Rule("sctp is not supported: use tcp or udp")) } else { Ok(()) }
+    if word == "sctp" {
+        Err(ValueError::Rule("sctp is not supported: use tcp or udp"))
+    } else {
+        Ok(())
+    }
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u32>, ValueError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?, number(last)?);
     if first > last {
-        return Err(ValueError::invalid("port range", text, "the start is greater than the end"));
+        return Err(ValueError::invalid(
+            "port range",
+            text,
+            "the start is greater than the end",
+        ));
+    }
+    if last - first >= PORTS_MAX {
+        return Err(ValueError::Rule(TOO_MANY_PORTS));
     }
     Ok(first..=last)
 }
@@ -138,7 +165,11 @@ fn range(text: &str) -> Result<RangeInclusive<u32>, ValueError> {
 fn number(text: &str) -> Result<u32, ValueError> {
     match text.parse::<u16>() {
         Ok(port) if port > 0 => Ok(u32::from(port)),
-        _ => Err(ValueError::invalid("port", text, "expected a number from 1 to 65535")),
+        _ => Err(ValueError::invalid(
+            "port",
+            text,
+            "expected a number from 1 to 65535",
+        )),
     }
 }
 
@@ -148,7 +179,10 @@ mod tests {
 
     fn parse_and_format(text: &str) -> Result<Vec<String>, String> {
         let format_port = |port: PortConfig| {
-            format!("{}:{}/{} {}", port.published_port, port.target_port, port.protocol, port.publish_mode)
+            format!(
+                "{}:{}/{} {}",
+                port.published_port, port.target_port, port.protocol, port.publish_mode
+            )
         };
         publish(text)
             .map(|ports| ports.into_iter().map(format_port).collect())
@@ -164,15 +198,28 @@ mod tests {
             ("53/UDP", vec!["0:53/udp ingress"]),
             (":443:443", vec!["443:443/tcp ingress"]),
             ("0:80", vec!["0:80/tcp ingress"]),
-            ("8000-8001:80-81", vec!["8000:80/tcp ingress", "8001:81/tcp ingress"]),
+            (
+                "8000-8001:80-81",
+                vec!["8000:80/tcp ingress", "8001:81/tcp ingress"],
+            ),
             ("8000-8001:80", vec!["8000:80/tcp ingress", "8001:80/tcp ingress"]),
             ("target=80", vec!["0:80/tcp ingress"]),
-            ("published=8080,target=80,protocol=udp,mode=host", vec!["8080:80/udp host"]),
-            ("mode=ingress,target=1,published=65535", vec!["65535:1/tcp ingress"]),
+            (
+                "published=8080,target=80,protocol=udp,mode=host",
+                vec!["8080:80/udp host"],
+            ),
+            (
+                "mode=ingress,target=1,published=65535",
+                vec!["65535:1/tcp ingress"],
+            ),
         ] {
             assert_eq!(
                 parse_and_format(text).as_ref().map(Vec::as_slice),
-                Ok(wanted.iter().map(|&word| word.to_owned()).collect::<Vec<_>>().as_slice()),
+                Ok(wanted
+                    .iter()
+                    .map(|&word| word.to_owned())
+                    .collect::<Vec<_>>()
+                    .as_slice()),
                 "{text}"
             );
         }
@@ -199,7 +246,10 @@ mod tests {
             ("target=80,x", "invalid field"),
         ] {
             let message = parse_and_format(text).expect_err(text);
-            assert!(message.starts_with("invalid --publish") && message.contains(reason), "{message}");
+            assert!(
+                message.starts_with("invalid --publish") && message.contains(reason),
+                "{message}"
+            );
         }
     }
 }

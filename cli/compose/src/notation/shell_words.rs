@@ -75,12 +75,24 @@ mod tests {
     #[test]
     fn shell_word_parser_understands_quoting_escaping_and_comments() {
         let words = |text: &str| text.parse::<ShellWords>().map(|ShellWords(words)| words);
-        assert_eq!(words(r#"--name "a b" 'c  d' e\ f"#).unwrap(), ["--name", "a b", "c  d", "e f"]);
+        assert_eq!(
+            words(r#"--name "a b" 'c  d' e\ f"#).unwrap(),
+            ["--name", "a b", "c  d", "e f"]
+        );
         assert_eq!(words("").unwrap(), Vec::<String>::new());
-        assert_eq!(words(r#"a"b"'c' "" "c\"d\." 'e\f'"#).unwrap(), ["abc", "", "c\"d.", "e\\f"]);
+        assert_eq!(
+            words(r#"a"b"'c' "" "c\"d\." 'e\f'"#).unwrap(),
+            ["abc", "", "c\"d.", "e\\f"]
+        );
         assert_eq!(words("a#b # c\nd").unwrap(), ["a#b", "d"]);
         for text in ["a 'b", "a \"b", "a \"b\\", "a\\"] {
-            assert!(words(text).unwrap_err().to_string().contains("a quote is not closed"), "{text}");
+            assert!(
+                words(text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("a quote is not closed"),
+                "{text}"
+            );
         }
     }
 }

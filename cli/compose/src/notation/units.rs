@@ -5,7 +5,11 @@ use super::ValueError;
 /// Parses a non-negative duration in Go's syntax (`1h2m3.5s`, `500ms`) into nanoseconds.
 pub fn duration(text: &str) -> Result<i64, ValueError> {
     let invalid = || {
-        ValueError::invalid("duration", text, "expected a number with a unit, such as 10s, 1m30s or 500ms")
+        ValueError::invalid(
+            "duration",
+            text,
+            "expected a number with a unit, such as 10s, 1m30s or 500ms",
+        )
     };
     let mut rest = text;
     let mut total: u128 = 0;
@@ -16,9 +20,13 @@ pub fn duration(text: &str) -> Result<i64, ValueError> {
         return Err(invalid());
     }
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
+        let digits = rest
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .ok_or_else(invalid)?;
         let (number, after) = rest.split_at(digits);
-        let letters = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
+        let letters = after
+            .find(|c: char| c.is_ascii_digit() || c == '.')
+            .unwrap_or(after.len());
         let (unit, after) = after.split_at(letters);
         let scale: u128 = match unit {
             "ns" => 1,
@@ -29,7 +37,9 @@ pub fn duration(text: &str) -> Result<i64, ValueError> {
             "h" => 3_600_000_000_000,
             _ => return Err(invalid()),
         };
-        total = decimal(number, scale).and_then(|part| total.checked_add(part)).ok_or_else(invalid)?;
+        total = decimal(number, scale)
+            .and_then(|part| total.checked_add(part))
+            .ok_or_else(invalid)?;
         rest = after;
     }
     i64::try_from(total).map_err(|_| invalid())
@@ -42,7 +52,11 @@ pub fn go_duration(nanos: i64) -> String {
     let fraction = |value: u64, unit: u64| {
         let rest = format!("{:09}", value % unit * (1_000_000_000 / unit));
         let rest = rest.trim_end_matches('0');
-        if rest.is_empty() { String::new() } else { format!(".{rest}") }
+        if rest.is_empty() {
+            String::new()
+        } else {
+            format!(".{rest}")
+        }
     };
     let (hours, minutes) = (nanos / 3_600_000_000_000, nanos / 60_000_000_000 % 60);
     let seconds = nanos % 60_000_000_000;
@@ -73,7 +87,9 @@ pub fn cpus(text: &str) -> Result<i64, ValueError> {
 /// Parses a size such as `64m`, `1.5g` or `512k` into bytes. Units are powers of 1024, and the default unit is bytes.
 pub fn memory(text: &str) -> Result<i64, ValueError> {
     let lower = text.trim().to_ascii_lowercase();
-    let number = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic()).trim_end();
+    let number = lower
+        .trim_end_matches(|c: char| c.is_ascii_alphabetic())
+        .trim_end();
     let unit = lower[number.len()..].trim_start();
     let scale: Option<u128> = match unit {
         "" | "b" => Some(1),
@@ -83,9 +99,12 @@ pub fn memory(text: &str) -> Result<i64, ValueError> {
         "t" | "tb" | "tib" => Some(1 << 40),
         _ => None,
     };
-    scale.and_then(|scale| decimal(number, scale)).and_then(|bytes| i64::try_from(bytes).ok()).ok_or_else(
-        || ValueError::invalid("size", text, "expected a number with a unit, such as 64m or 1.5g"),
-    )
+    scale
+        .and_then(|scale| decimal(number, scale))
+        .and_then(|bytes| i64::try_from(bytes).ok())
+        .ok_or_else(|| {
+            ValueError::invalid("size", text, "expected a number with a unit, such as 64m or 1.5g")
+        })
 }
 
 /// Parses a decimal `number` and multiplies it by `scale`, rounding down. Returns `None` for invalid input or on
@@ -95,7 +114,13 @@ fn decimal(number: &str, scale: u128) -> Option<u128> {
     if whole.is_empty() && part.is_empty() || part.len() > 18 {
         return None;
     }
-    let digits = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u128>().ok() };
+    let digits = |text: &str| {
+        if text.is_empty() {
+            Some(0)
+        } else {
+            text.parse::<u128>().ok()
+        }
+    };
     let divisor = 10_u128.checked_pow(u32::try_from(part.len()).ok()?)?;
     let fraction = digits(part)?.checked_mul(scale)? / divisor;
     digits(whole)?.checked_mul(scale)?.checked_add(fraction)
@@ -120,7 +145,18 @@ mod tests {
             assert_eq!(duration(text), Ok(nanos), "{text}");
         }
         let overflowing = format!("{}ns1ns", u128::MAX);
-        for text in ["", "5", "s", "5x", "-5s", "5s5", "1..5s", "99999999999999h", " 5s", &overflowing] {
+        for text in [
+            "",
+            "5",
+            "s",
+            "5x",
+            "-5s",
+            "5s5",
+            "1..5s",
+            "99999999999999h",
+            " 5s",
+            &overflowing,
+        ] {
             assert!(duration(text).is_err(), "{text}");
         }
     }
@@ -144,9 +180,12 @@ mod tests {
 
     #[test]
     fn decimal_number_of_cpus_is_converted_to_nano_cpus() {
-        for (text, nanos) in
-            [("0.5", 500_000_000), ("2", 2_000_000_000), (".25", 250_000_000), ("0.000000001", 1)]
-        {
+        for (text, nanos) in [
+            ("0.5", 500_000_000),
+            ("2", 2_000_000_000),
+            (".25", 250_000_000),
+            ("0.000000001", 1),
+        ] {
             assert_eq!(cpus(text), Ok(nanos), "{text}");
         }
         for text in ["", ".", "x", "-1", "1e3", "1.2.3"] {

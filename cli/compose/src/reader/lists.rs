@@ -5,25 +5,39 @@ use serde_json::{Map, Value};
 use super::{Reader, child, entry, items, type_error, value_error};
 use crate::ComposeError;
 use crate::keys::{PORT, Shape};
+use crate::notation::publish::{PORTS_MAX, TOO_MANY_PORTS};
 use crate::{ports, volumes};
+
+/// The memory that one port of a range takes, in bytes.
+const PORT_BYTES: usize = 1024;
 
 impl Reader<'_> {
     pub(super) fn strings(&mut self, value: &Value, path: &str) -> Result<Vec<String>, ComposeError> {
         let strings = items(value, path)?.iter().enumerate();
-        strings.map(|(at, text)| self.text(text, &child(path, &at.to_string()))).collect()
+        strings
+            .map(|(at, text)| self.text(text, &child(path, &at.to_string())))
+            .collect()
     }
 
     /// Converts a Compose mapping, or a list of `KEY=VALUE` strings, into a mapping. A key without a value gets null if
     /// `shape` is `Shape::Variables`, and an empty string otherwise.
     pub(super) fn pairs(&mut self, shape: &Shape, value: &Value, path: &str) -> Result<Value, ComposeError> {
-        let unset = if matches!(shape, Shape::Variables) { Value::Null } else { "".into() };
+        let unset = if matches!(shape, Shape::Variables) {
+            Value::Null
+        } else {
+            "".into()
+        };
         if let (Shape::Labels | Shape::Variables, Value::Array(_)) = (shape, value) {
             let strings = self.strings(value, path)?;
             let pair = |text: &str| match text.split_once('=') {
                 Some((name, value)) => (name.to_owned(), value.into()),
                 None => (text.to_owned(), unset.clone()),
             };
-            return Ok(strings.iter().map(|text| pair(text)).collect::<Map<_, _>>().into());
+            return Ok(strings
+                .iter()
+                .map(|text| pair(text))
+                .collect::<Map<_, _>>()
+                .into());
         }
         let pairs = super::fields(value, path)?.iter().map(|(name, value)| {
             let value = match value {
@@ -47,13 +61,18 @@ impl Reader<'_> {
             }
         } else {
             for (name, addresses) in super::fields(value, path)? {
-                for address in addresses.as_array().map_or(std::slice::from_ref(addresses), Vec::as_slice) {
+                for address in addresses
+                    .as_array()
+                    .map_or(std::slice::from_ref(addresses), Vec::as_slice)
+                {
                     hosts.push((name.clone(), self.text(address, &child(path, name))?));
                 }
             }
         }
         let host = |(name, address): (String, String)| {
-            let inner = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
+            let inner = address
+                .strip_prefix('[')
+                .and_then(|address| address.strip_suffix(']'));
             format!("{name}:{}", inner.unwrap_or(&address))
         };
         Ok(hosts.into_iter().map(host).collect::<Vec<_>>().into())
@@ -69,7 +88,16 @@ impl Reader<'_> {
                 continue;
             }
             let text = self.text(port, &path)?;
-            read.extend(ports::parse_short(&text).map_err(|error| value_error(&path, error.to_string()))?);
+            let expanded =
+                ports::parse_short(&text).map_err(|error| value_error(&path, error.to_string()))?;
+            self.budget
+                .spend(expanded.len() * PORT_BYTES)
+                .map_err(|error| value_error(&path, error.to_string()))?;
+            read.extend(expanded);
+            // A file can list each port once for IPv4 and once for IPv6.
+            if read.len() > 2 * PORTS_MAX as usize {
+                return Err(value_error(&path, TOO_MANY_PORTS));
+            }
         }
         Ok(read.into())
     }

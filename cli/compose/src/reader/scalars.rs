@@ -19,11 +19,15 @@ type Parse = fn(&str) -> Option<Value>;
 impl Reader<'_> {
     /// Interpolates the variables in `text`, unless interpolation is disabled.
     fn substitute(&mut self, text: &str, path: &str) -> Result<String, ComposeError> {
-        let Some(variables) = self.variables else { return Ok(text.to_owned()) };
+        let Some(variables) = self.variables else {
+            return Ok(text.to_owned());
+        };
         let mut unset = Vec::new();
         let filled =
             substitute(text, variables, &mut unset).map_err(|error| value_error(path, error.to_string()))?;
-        self.budget.spend(filled.len()).map_err(|error| value_error(path, error.to_string()))?;
+        self.budget
+            .spend(filled.len())
+            .map_err(|error| value_error(path, error.to_string()))?;
         let warning = |name| value_error(path, format!("variable {name} is not set; using an empty string"));
         self.warnings.extend(unset.into_iter().map(warning));
         Ok(filled)
@@ -43,9 +47,11 @@ impl Reader<'_> {
     pub(super) fn any(&mut self, value: &Value, path: &str) -> Result<Value, ComposeError> {
         Ok(match value {
             Value::String(text) => self.substitute(text, path)?.into(),
-            Value::Array(items) => {
-                items.iter().map(|item| self.any(item, path)).collect::<Result<Vec<_>, _>>()?.into()
-            }
+            Value::Array(items) => items
+                .iter()
+                .map(|item| self.any(item, path))
+                .collect::<Result<Vec<_>, _>>()?
+                .into(),
             Value::Object(fields) => {
                 let fields = fields.iter().map(|(name, value)| {
                     let value = self.any(value, &super::child(path, name))?;
@@ -68,7 +74,10 @@ impl Reader<'_> {
             return Ok(text.into());
         }
         let words: Vec<_> = words.iter().map(|word| format!("{word:?}")).collect();
-        Err(value_error(path, format!("must be one of the following: {}", words.join(", "))))
+        Err(value_error(
+            path,
+            format!("must be one of the following: {}", words.join(", ")),
+        ))
     }
 
     /// Reads a boolean or a number, as specified by `shape`. A string such as `"3"` or `"${REPLICAS}"` is
@@ -102,7 +111,9 @@ impl Reader<'_> {
         parse: fn(&str) -> Result<i64, ValueError>,
         reason: &str,
     ) -> Result<Value, ComposeError> {
-        parse(&self.text(value, path)?).map(Value::from).map_err(|_| value_error(path, reason))
+        parse(&self.text(value, path)?)
+            .map(Value::from)
+            .map_err(|_| value_error(path, reason))
     }
 
     pub(super) fn command(
@@ -132,7 +143,9 @@ fn boolean(text: &str) -> Option<Value> {
 }
 
 fn octal(text: &str) -> Option<Value> {
-    u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().map(Value::from)
+    u32::from_str_radix(text.trim_start_matches("0o"), 8)
+        .ok()
+        .map(Value::from)
 }
 
 fn integer(text: &str) -> Option<Value> {

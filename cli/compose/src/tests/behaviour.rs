@@ -11,7 +11,12 @@ fn stack(text: &str) -> Stack {
 }
 
 fn container(text: &str) -> ContainerSpec {
-    stack(text).services.remove(0).task_template.container_spec.unwrap()
+    stack(text)
+        .services
+        .remove(0)
+        .task_template
+        .container_spec
+        .unwrap()
 }
 
 #[test]
@@ -24,9 +29,19 @@ fn restart_defaults_depend_only_on_restart_settings() {
         ("@labels: {mesh.https: 'a:80'}", Some("on-failure"), true, true),
         ("@restart: always", Some("any"), false, true),
         ("@deploy: {replicas: 1}", Some("on-failure"), true, true),
-        ("@deploy: {update_config: {order: start-first}}", Some("on-failure"), true, true),
+        (
+            "@deploy: {update_config: {order: start-first}}",
+            Some("on-failure"),
+            true,
+            true,
+        ),
         ("@deploy: {labels: {mesh.schedule: manual}}", None, false, true),
-        ("{version: '3.8', services: {web: {image: a}}}", None, false, false),
+        (
+            "{version: '3.8', services: {web: {image: a}}}",
+            None,
+            false,
+            false,
+        ),
     ] {
         let policy = stack(text).services.remove(0).task_template.restart_policy;
         assert_eq!(policy.map(|it| it.condition).as_deref(), condition, "{text}");
@@ -47,8 +62,14 @@ fn only_public_service_without_data_starts_first_and_rolls_back() {
             "labels: {mesh.http: 'a:80'}, tmpfs: [/tmp], volumes: ['/a:/a:ro']",
             "start-first rollback start-first",
         ),
-        ("ports: [80], deploy: {update_config: {order: stop-first}}", "stop-first rollback stop-first"),
-        ("ports: [80], deploy: {update_config: {failure_action: pause}}", "start-first pause start-first"),
+        (
+            "ports: [80], deploy: {update_config: {order: stop-first}}",
+            "stop-first rollback stop-first",
+        ),
+        (
+            "ports: [80], deploy: {update_config: {failure_action: pause}}",
+            "start-first pause start-first",
+        ),
         ("ports: [80], volumes: [/data]", ""),
         ("ports: [80], volumes: ['/a:/a']", ""),
         ("ports: [{target: 80, mode: host}]", ""),
@@ -59,7 +80,9 @@ fn only_public_service_without_data_starts_first_and_rolls_back() {
         let spec = stack(&file).services.remove(0);
         let [update, rollback] = [spec.update_config, spec.rollback_config].map(Option::unwrap_or_default);
         assert_eq!(
-            [update.order, update.failure_action, rollback.order].join(" ").trim(),
+            [update.order, update.failure_action, rollback.order]
+                .join(" ")
+                .trim(),
             expected,
             "{settings}"
         );
@@ -76,7 +99,11 @@ fn own_names_omit_names_that_lead_elsewhere() {
       a: {image: a, container_name: box, extra_hosts: ['far:10.0.0.1'], networks: {default: {aliases: [all, far]}}}
       b: {image: a, networks: {default: {aliases: [all]}}}";
     assert_eq!(container(text).labels[OWN_NAMES], "a,box");
-    assert!(!container("@deploy: {endpoint_mode: dnsrr}").labels.contains_key(OWN_NAMES));
+    assert!(
+        !container("@deploy: {endpoint_mode: dnsrr}")
+            .labels
+            .contains_key(OWN_NAMES)
+    );
 }
 
 #[test]
@@ -84,7 +111,10 @@ fn empty_entrypoint_clears_that_of_image() {
     assert_eq!(container("@entrypoint: []").command, [""]);
     for empty in ["[]", "''", "['']"] {
         let spec = container(&format!("@entrypoint: {empty}\ncommand: run it"));
-        assert_eq!((spec.command.join(" "), spec.args.len()), ("run it".to_owned(), 0));
+        assert_eq!(
+            (spec.command.join(" "), spec.args.len()),
+            ("run it".to_owned(), 0)
+        );
     }
 }
 
@@ -92,14 +122,30 @@ fn empty_entrypoint_clears_that_of_image() {
 fn only_swarm_templates_are_rendered() {
     let file = |value: &str| format!("@environment: {{A: '{value}'}}");
     let engine = Engine::new(&Budget::new(1 << 20), map_field, Value::clone);
-    for text in
-        ["a.{{ .Ext }}", "{{", "{{{x}}}", "{{.}}", "{{ user | lower }}", "a {{- end }}", "{{.Task.Slott}}"]
-    {
-        let rendered = engine.parse(&container(&file(text)).env[0]).unwrap().render(&Value::Nil, 99);
+    for text in [
+        "a.{{ .Ext }}",
+        "{{",
+        "{{{x}}}",
+        "{{.}}",
+        "{{ user | lower }}",
+        "a {{- end }}",
+        "{{.Task.Slott}}",
+    ] {
+        let rendered = engine
+            .parse(&container(&file(text)).env[0])
+            .unwrap()
+            .render(&Value::Nil, 99);
         assert_eq!(rendered.unwrap(), format!("A={text}"));
-        assert_eq!(stack(&file(text)).warnings.len(), usize::from(text.contains("Task")));
+        assert_eq!(
+            stack(&file(text)).warnings.len(),
+            usize::from(text.contains("Task"))
+        );
     }
-    for text in ["{{.Task.Slot}}", "{{.Service.Labels.tier}}", r#"{{join "-" .Node.ID .Node.Platform.OS}}"#] {
+    for text in [
+        "{{.Task.Slot}}",
+        "{{.Service.Labels.tier}}",
+        r#"{{join "-" .Node.ID .Node.Platform.OS}}"#,
+    ] {
         assert_eq!(container(&file(text)).env, [format!("A={text}")]);
     }
 }
@@ -113,11 +159,17 @@ fn dots_in_network_names_never_join_networks() {
 }
 
 #[test]
-fn version_3_file_warns_about_swarm_behaviour() {
+fn swarm_dialect_warns_about_swarm_behaviour() {
     let text =
         "{version: '3.8', services: {a: {image: a, command: x, healthcheck: {test: 'curl http://a/'}}}}";
     let warnings = stack(text).warnings;
-    assert_eq!(warnings.iter().filter(|it| it.to_string().contains("--dialect compose")).count(), 2);
+    assert_eq!(
+        warnings
+            .iter()
+            .filter(|it| it.to_string().contains("--dialect compose"))
+            .count(),
+        2
+    );
 }
 
 #[test]
@@ -125,7 +177,10 @@ fn published_server_at_own_name_gets_warning() {
     for (settings, count) in [
         ("ports: [80], command: gunicorn -b web:80 app", 1),
         ("ports: [80], environment: ['KAFKA_LISTENERS=A://web:80']", 1),
-        ("ports: [80], environment: ['KAFKA_ADVERTISED_LISTENERS=A://web:80']", 0),
+        (
+            "ports: [80], environment: ['KAFKA_ADVERTISED_LISTENERS=A://web:80']",
+            0,
+        ),
         ("ports: [80], command: serve --bind 0.0.0.0 web", 0),
         ("command: gunicorn -b web:80 app", 0),
     ] {

@@ -4,11 +4,19 @@ use crate::keys::{BUILD, Shape};
 use crate::{Build, Compose, ComposeError, Dialect, LoadContext, SourceFile};
 
 fn read(texts: &[&str], dialect: Dialect) -> (Compose, LoadContext) {
-    let mut context = LoadContext { dialect: Some(dialect), ..LoadContext::new("/shop") };
+    let mut context = LoadContext {
+        dialect: Some(dialect),
+        ..LoadContext::new("/shop")
+    };
     context.variables.insert("TOKEN".into(), "t".into());
     context.read = |_| Ok(b"services: {a: {build: {target: x}}, b: {build: src}}".to_vec());
-    let files: Vec<_> =
-        texts.iter().map(|text| SourceFile { name: "f".into(), text: (*text).into() }).collect();
+    let files: Vec<_> = texts
+        .iter()
+        .map(|text| SourceFile {
+            name: "f".into(),
+            text: (*text).into(),
+        })
+        .collect();
     (Compose::read(&files, &context, true).unwrap(), context)
 }
 
@@ -29,7 +37,10 @@ fn every_build_key_is_honoured_or_refused() {
             _ => "1",
         };
         assert_ne!(
-            builds(&format!("services: {{web: {{build: {{{}: {value}}}}}}}", key.name)),
+            builds(&format!(
+                "services: {{web: {{build: {{{}: {value}}}}}}}",
+                key.name
+            )),
             plain,
             "{key:?}"
         );
@@ -44,7 +55,10 @@ secrets: {npm: {environment: TOKEN}}";
     for dialect in [Dialect::Compose, Dialect::Swarm] {
         let (compose, context) = read(&["services: {web: {build: src}}", over], dialect);
         let build = compose.builds("shop", &context).unwrap().remove(0);
-        assert_eq!((build.image.as_str(), build.context.as_str()), ("shop-web:latest", "/shop/src"));
+        assert_eq!(
+            (build.image.as_str(), build.context.as_str()),
+            ("shop-web:latest", "/shop/src")
+        );
         assert_eq!(
             build.flags.join(" "),
             "--file=/shop/src/D --build-arg=A=1 --build-arg=TOKEN=t --ssh=default \
@@ -56,7 +70,11 @@ secrets: {npm: {environment: TOKEN}}";
 
 #[test]
 fn included_builds_use_their_own_directory() {
-    let contexts: Vec<_> = builds("include: [lib/c.yml]").unwrap().into_iter().map(|it| it.context).collect();
+    let contexts: Vec<_> = builds("include: [lib/c.yml]")
+        .unwrap()
+        .into_iter()
+        .map(|it| it.context)
+        .collect();
     assert_eq!(contexts, ["/shop/lib", "/shop/lib/src"]);
 }
 
@@ -70,12 +88,23 @@ fn shared_image_is_built_once() {
 
 #[test]
 fn build_cannot_follow_link_or_write_file() {
-    for section in
-        ["context: link", "dockerfile: link", "additional_contexts: {x: link}", "tags: ['oci:file']"]
-    {
-        let (compose, mut context) =
-            read(&[&format!("services: {{a: {{build: {{{section}}}}}}}")], Dialect::Compose);
-        context.real_path = |path| Ok(if path.ends_with("link") { "/home".into() } else { path.into() });
+    for section in [
+        "context: link",
+        "dockerfile: link",
+        "additional_contexts: {x: link}",
+        "tags: ['oci:file']",
+    ] {
+        let (compose, mut context) = read(
+            &[&format!("services: {{a: {{build: {{{section}}}}}}}")],
+            Dialect::Compose,
+        );
+        context.real_path = |path| {
+            Ok(if path.ends_with("link") {
+                "/home".into()
+            } else {
+                path.into()
+            })
+        };
         compose.builds("shop", &context).expect_err(section);
     }
 }

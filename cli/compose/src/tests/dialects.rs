@@ -26,25 +26,22 @@ fn blank_values_override_base_file() {
 }
 
 #[test]
-fn version_3_warns_only_about_actual_differences() {
-    let differences = |files: &[&str]| {
-        let warnings = stack(&[files, &[VERSION_3]].concat()).warnings.into_iter();
-        let texts = warnings.filter_map(|it| {
-            Some(it.key + it.message.strip_prefix("`docker compose` would")?.split(';').next()?)
-        });
-        texts.collect::<Vec<_>>()
+fn version_line_does_not_select_the_dialect() {
+    let deploy = |version: &str| {
+        let text = format!("{version}\n{BASE}");
+        let compose = Compose::read(
+            &[SourceFile {
+                name: "c.yml".to_owned(),
+                text,
+            }],
+            &context(),
+            true,
+        )
+        .unwrap();
+        assert_eq!(compose.dialect, Dialect::Compose);
+        compose.stack("shop", &context()).unwrap().services
     };
-    assert_eq!(
-        differences(&[BASE, OVERRIDE]),
-        [
-            "networks.n use other values for Internal",
-            "services.web use other values for Args, Env.A, Env.B, Env.EMPTY, Env.K, Env.SET, …"
-        ]
-    );
-    assert_eq!(
-        differences(&["@ports: ['90:90']\ndns: 192.0.2.1", "@ports: ['80:80']\ndns: 192.0.2.1"]),
-        [""; 0]
-    );
+    assert_eq!(deploy("version: '3.8'"), deploy(""));
 }
 
 #[test]
@@ -58,7 +55,10 @@ fn project_name_comes_from_file_or_directory() {
 #[test]
 fn config_output_keeps_dialect_and_values() {
     let files = [BASE, "@command: [$$SET]\nenv_file: sub/.env"];
-    assert_eq!(stack(&[&read(&files).unwrap().to_yaml()]).services, stack(&files).services);
+    assert_eq!(
+        stack(&[&read(&files).unwrap().to_yaml()]).services,
+        stack(&files).services
+    );
 }
 
 #[test]
@@ -74,12 +74,20 @@ fn empty_values_and_disabled_env_files_are_accepted() {
     for version in ["{}", VERSION_3] {
         let services = stack(&["@ports: [':443:443']\ndns_search: ''", disabled, version]).services;
         assert_eq!(services, stack(&["@ports: ['443:443']", version]).services);
-        assert!(read(&["@env_file: absent.env", version]).unwrap_err().message.starts_with("cannot read"));
+        assert!(
+            read(&["@env_file: absent.env", version])
+                .unwrap_err()
+                .message
+                .starts_with("cannot read")
+        );
     }
     assert!(
-        stack(&[disabled, "services: {off: {secrets: [a]}}\nsecrets: {a: {file: absent}}"])
-            .secrets
-            .is_empty()
+        stack(&[
+            disabled,
+            "services: {off: {secrets: [a]}}\nsecrets: {a: {file: absent}}"
+        ])
+        .secrets
+        .is_empty()
     );
 }
 
@@ -102,13 +110,25 @@ fn reliance_on_one_host_is_reported() {
     )]);
     let other = "services: {db: {image: a, dns: 192.0.2.10, volumes: ['/srv:/b:ro']}}";
     let warnings = stack(&[fixed, "@volumes: ['/srv:/a']", other]).warnings;
-    assert!(warnings.iter().any(|it| it.message.starts_with("db, web mount /srv")), "{warnings:?}");
+    assert!(
+        warnings
+            .iter()
+            .any(|it| it.message.starts_with("db, web mount /srv")),
+        "{warnings:?}"
+    );
 }
 
 #[test]
 fn later_env_file_prefers_its_own_lines_only_for_compose() {
     let mut context = context();
-    context.read = |path| Ok(if path.ends_with("first") { "A=1" } else { "A=2\nB=$A" }.into());
+    context.read = |path| {
+        Ok(if path.ends_with("first") {
+            "A=1"
+        } else {
+            "A=2\nB=$A"
+        }
+        .into())
+    };
     context.add_env_files(&["first".into(), "second".into()]).unwrap();
     for (dialect, expected) in [(Dialect::Compose, "2"), (Dialect::Swarm, "1")] {
         context.dialect = Some(dialect);

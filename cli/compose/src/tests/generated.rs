@@ -2,7 +2,7 @@
 //!
 //! [`canonical`] removes the differences that `docs/concepts/compose-dialects.md` lists. Keep the two in step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,13 +12,17 @@ use rand::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::reader::{Reader, is_blank};
+use crate::reader::{Reader, child, is_blank};
 
 /// Number of projects that both programs must accept.
 const PROJECTS: usize = 1000;
 
-const SHELL: [(&str, &str); 4] =
-    [("SHELL_SET", "shell"), ("EMPTY", ""), ("HOME", "/home/me"), ("COMPOSE_PROFILES", "enabled")];
+const SHELL: [(&str, &str); 4] = [
+    ("SHELL_SET", "shell"),
+    ("EMPTY", ""),
+    ("HOME", "/home/me"),
+    ("COMPOSE_PROFILES", "enabled"),
+];
 
 const RESOURCES: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
 
@@ -34,9 +38,13 @@ static VALUES: LazyLock<String> = LazyLock::new(|| {
 type Choices = (&'static str, Vec<&'static str>);
 
 fn choices(section: &str) -> Vec<Choices> {
-    let lines = VALUES.lines().skip_while(|line| *line != format!("[{section}]")).skip(1);
+    let lines = VALUES
+        .lines()
+        .skip_while(|line| *line != format!("[{section}]"))
+        .skip(1);
     let rows = lines.map_while(|line| line.split_once(" | "));
-    rows.map(|(key, values)| (key, values.split(" | ").collect())).collect()
+    rows.map(|(key, values)| (key, values.split(" | ").collect()))
+        .collect()
 }
 
 struct Generator {
@@ -55,8 +63,14 @@ impl Generator {
         let entry = |(key, values): &Choices| {
             let (separator, value) = (self.pick(separators), self.pick(values));
             let is_typed = !value.starts_with(['[', '{', '\'']) && separator.contains("!override");
-            let separator = if is_typed || *key == "image" { ": " } else { separator };
-            self.rng.random_bool(share).then(|| format!("{key}{separator}{value}"))
+            let separator = if is_typed || *key == "image" {
+                ": "
+            } else {
+                separator
+            };
+            self.rng
+                .random_bool(share)
+                .then(|| format!("{key}{separator}{value}"))
         };
         keys.iter().filter_map(entry).collect()
     }
@@ -66,11 +80,15 @@ impl Generator {
         let separators = [vec![": "; 10], vec![": !override ", ": !reset "]].concat();
         let mut entries = self.entries(&self.keys.clone(), 0.55, &separators);
         // Compose drops an item that repeats an earlier one, even if another item has overridden the earlier one.
-        for (key, values) in
-            self.keys.iter_mut().filter(|(key, _)| KEYED_LISTS.split(' ').any(|it| it == *key))
+        for (key, values) in self
+            .keys
+            .iter_mut()
+            .filter(|(key, _)| KEYED_LISTS.split(' ').any(|it| it == *key))
         {
             values.retain(|value| {
-                !entries.iter().any(|entry| entry.starts_with(*key) && entry.ends_with(value))
+                !entries
+                    .iter()
+                    .any(|entry| entry.starts_with(*key) && entry.ends_with(value))
             });
         }
         self.keys.retain(|(_, values)| !values.is_empty());
@@ -84,8 +102,12 @@ impl Generator {
     }
 
     fn resources(&mut self, share: f64) -> String {
-        let section =
-            |name| format!("{name}: {{{}}}\n", self.entries(&choices(name), share, &[": "]).join(", "));
+        let section = |name| {
+            format!(
+                "{name}: {{{}}}\n",
+                self.entries(&choices(name), share, &[": "]).join(", ")
+            )
+        };
         RESOURCES.map(section).concat()
     }
 
@@ -100,7 +122,11 @@ impl Generator {
             self.resources(1.0),
         );
         let other = "{file: sub/common.yml, service: other}";
-        let mut over = format!("services:\n  web: {}\n{}", self.service(&[other]), self.resources(0.6));
+        let mut over = format!(
+            "services:\n  web: {}\n{}",
+            self.service(&[other]),
+            self.resources(0.6)
+        );
         if self.rng.random() {
             let (service, alias) = (self.service(&[]), self.pick(&["web: *a", "parent: {<<: *a}"]));
             over = format!("{over}---\nx-a: &a {service}\nservices:\n  {alias}\n");
@@ -111,7 +137,11 @@ impl Generator {
             self.service(&[]),
             self.service(&["root"])
         );
-        let included = format!("services:\n  {}: {}\n", self.pick(&["extra", "parent"]), self.service(&[]));
+        let included = format!(
+            "services:\n  {}: {}\n",
+            self.pick(&["extra", "parent"]),
+            self.service(&[])
+        );
         let files = [
             ("base.yml", base),
             ("over.yml", over),
@@ -126,9 +156,11 @@ impl Generator {
                 lines.shuffle(&mut self.rng);
                 files.insert(format!("{dir}{name}"), lines.join("\n") + "\n");
             }
-            for (name, text) in
-                [("raw", "A='$B'\nR="), ("labels", "a=file\nd="), ("more-labels", "d=more\ne=")]
-            {
+            for (name, text) in [
+                ("raw", "A='$B'\nR="),
+                ("labels", "a=file\nd="),
+                ("more-labels", "d=more\ne="),
+            ] {
                 files.insert(format!("{dir}{name}.env"), format!("{text}{dir}\n"));
             }
         }
@@ -138,15 +170,26 @@ impl Generator {
 
 fn stack_config(dir: &Path, env_files: &[PathBuf], name: Option<&str>) -> Result<String, ComposeError> {
     let mut context = LoadContext {
-        variables: SHELL.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        variables: SHELL
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
         read: |path| fs::read(path),
-        stat: |path| path.is_file().then_some(FileInfo { size: 1, mode: 0o644, uid: 0, gid: 0 }),
+        stat: |path| {
+            path.is_file().then_some(FileInfo {
+                size: 1,
+                mode: 0o644,
+                uid: 0,
+                gid: 0,
+            })
+        },
         project_name: name.map(str::to_owned),
         ..LoadContext::new(dir)
     };
     context.add_env_files(env_files)?;
-    let source =
-        |name: &str| SourceFile { name: name.into(), text: fs::read_to_string(dir.join(name)).unwrap() };
+    let source = |name: &str| SourceFile {
+        name: name.into(),
+        text: fs::read_to_string(dir.join(name)).unwrap(),
+    };
     Ok(Compose::read(&["base.yml", "over.yml"].map(source), &context, true)?.to_yaml())
 }
 
@@ -154,7 +197,11 @@ fn compose_config(dir: &Path, env_files: &[PathBuf], name: Option<&str>) -> Resu
     let cache =
         std::env::var("XDG_CACHE_HOME").unwrap_or_else(|_| std::env::var("HOME").unwrap() + "/.cache");
     let output = Command::new(format!("{cache}/mesh/tools/compose/bin/docker-compose"))
-        .args(env_files.iter().map(|path| format!("--env-file={}", path.display())))
+        .args(
+            env_files
+                .iter()
+                .map(|path| format!("--env-file={}", path.display())),
+        )
         .args(name.map(|name| format!("--project-name={name}")))
         .args(["-f", "base.yml", "-f", "over.yml", "config"])
         .current_dir(dir)
@@ -163,15 +210,25 @@ fn compose_config(dir: &Path, env_files: &[PathBuf], name: Option<&str>) -> Resu
         .output()
         .expect("docker-compose is missing; run `.ci/setup clients`");
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    if output.status.success() {
+        Ok(text(output.stdout))
+    } else {
+        Err(text(output.stderr))
+    }
 }
 
 /// Parses the output of either program, and converts its units. It does not merge or resolve anything.
 fn parsed(text: &str) -> Value {
-    let mut reader =
-        Reader { variables: None, dialect: Dialect::Swarm, budget: &Budget::default(), warnings: Vec::new() };
+    let mut reader = Reader {
+        variables: None,
+        dialect: Dialect::Swarm,
+        budget: &Budget::default(),
+        warnings: Vec::new(),
+    };
     let document = yaml::parse(text, Dialect::Swarm).unwrap().remove(0);
-    let mut file = reader.read(&Shape::Mapping(&FILE_KEYS), &document.value, "").expect(text);
+    let mut file = reader
+        .read(&Shape::Mapping(&FILE_KEYS), &document.value, "")
+        .expect(text);
     // The reader drops blank values, but an empty entrypoint differs from none.
     for (name, service) in file["services"].as_object_mut().unwrap() {
         service["entrypoint"] = document.value["services"][name]["entrypoint"].clone();
@@ -222,6 +279,22 @@ fn canonical_service(path: &[&str], value: &mut Value) -> bool {
     }
 }
 
+/// Returns the dotted path and both values of each field in which `one` and `other` differ. A missing field is null.
+fn between<'a>(path: &str, one: &'a Value, other: &'a Value) -> Vec<(String, &'a Value, &'a Value)> {
+    let (Value::Object(ones), Value::Object(others)) = (one, other) else {
+        return vec![(path.to_owned(), one, other)];
+    };
+    let names: BTreeSet<_> = ones
+        .keys()
+        .chain(others.keys())
+        .filter(|it| ones.get(*it) != others.get(*it))
+        .collect();
+    names
+        .into_iter()
+        .flat_map(|name| between(&child(path, name), &one[name], &other[name]))
+        .collect()
+}
+
 /// Describes each difference between the two outputs.
 fn compare(ours: &str, theirs: &str) -> Vec<String> {
     let (mut ours, mut theirs) = (parsed(ours), parsed(theirs));
@@ -235,8 +308,11 @@ fn compare(ours: &str, theirs: &str) -> Vec<String> {
     }
     canonical(&[], &mut ours, &project);
     canonical(&[], &mut theirs, &project);
-    let found = crate::differences::between("", &ours, &theirs);
-    found.iter().map(|(path, ours, theirs)| format!("{path}: {ours}, but Compose has {theirs}")).collect()
+    let found = between("", &ours, &theirs);
+    found
+        .iter()
+        .map(|(path, ours, theirs)| format!("{path}: {ours}, but Compose has {theirs}"))
+        .collect()
 }
 
 #[test]
@@ -248,14 +324,24 @@ fn generated_projects_match_docker_compose() {
         let mut keys = choices("service");
         keys.retain(|(key, _)| rng.random_bool(if key.starts_with("env") { 0.7 } else { 0.25 }));
         let (name, has_env_files) = (rng.random_bool(0.3).then_some("given"), rng.random_bool(0.3));
-        let mut temp = tempfile::Builder::new().prefix("generated-compose").tempdir().unwrap();
+        let mut temp = tempfile::Builder::new()
+            .prefix("generated-compose")
+            .tempdir()
+            .unwrap();
         let dir = temp.path().join("My.App");
         fs::create_dir_all(dir.join("sub")).unwrap();
         for (name, text) in (Generator { rng, keys }).files() {
             fs::write(dir.join(name), text).unwrap();
         }
-        let env_files = if has_env_files { vec![dir.join(".env"), dir.join("b.env")] } else { Vec::new() };
-        let problems = match (stack_config(&dir, &env_files, name), compose_config(&dir, &env_files, name)) {
+        let env_files = if has_env_files {
+            vec![dir.join(".env"), dir.join("b.env")]
+        } else {
+            Vec::new()
+        };
+        let problems = match (
+            stack_config(&dir, &env_files, name),
+            compose_config(&dir, &env_files, name),
+        ) {
             (Ok(ours), Ok(theirs)) => {
                 compared += 1;
                 compare(&ours, &theirs)
@@ -264,7 +350,11 @@ fn generated_projects_match_docker_compose() {
         };
         if !problems.is_empty() {
             temp.disable_cleanup(true);
-            failures.push(format!("seed {seed} in {}:\n{}", dir.display(), problems.join("\n")));
+            failures.push(format!(
+                "seed {seed} in {}:\n{}",
+                dir.display(),
+                problems.join("\n")
+            ));
         }
         if compared == PROJECTS || failures.len() == 20 {
             break;

@@ -3,7 +3,10 @@
 use super::*;
 
 fn load(text: &str, context: &LoadContext) -> Result<Stack, ComposeError> {
-    let file = SourceFile { name: "c.yml".to_owned(), text: text.to_owned() };
+    let file = SourceFile {
+        name: "c.yml".to_owned(),
+        text: text.to_owned(),
+    };
     Compose::read(&[file], context, true)?.stack("shop", context)
 }
 
@@ -19,10 +22,24 @@ fn expansion_bombs_are_rejected() {
         (format!("x-a: [{}]", "$A, ".repeat(70)), "more than 64 MiB"),
         (
             format!("x-a: &a {}\nx-b: [{}]", "x".repeat(20_000), "*a, ".repeat(2000)),
-            "more than 200000 values",
+            "more than the limit of 200000 values",
+        ),
+        (
+            format!(
+                "services:\n  b: {{image: a, command: [{}]}}\n{}",
+                "a,".repeat(4000),
+                (0..200)
+                    .map(|number| format!("  s{number}: {{extends: b}}\n"))
+                    .collect::<Vec<_>>()
+                    .concat()
+            ),
+            "more than 64 MiB",
         ),
     ] {
-        let large = LoadContext { variables: [("A".to_owned(), "x".repeat(1 << 20))].into(), ..context() };
+        let large = LoadContext {
+            variables: [("A".to_owned(), "x".repeat(1 << 20))].into(),
+            ..context()
+        };
         let error = load(&text, &large).unwrap_err();
         assert!(error.message.contains(message), "{error}");
     }
@@ -61,11 +78,20 @@ fn equivalents_of_privileged_produce_warning() {
     for (service, expected) in [
         ("@labels: {mesh.privileged: 'on'}", "label mesh.privileged"),
         ("@cap_add: [SYS_ADMIN]", "capability SYS_ADMIN"),
-        ("@volumes: ['/var/run/docker.sock:/sock:ro']", "a mount of /var/run/docker.sock"),
+        (
+            "@volumes: ['/var/run/docker.sock:/sock:ro']",
+            "a mount of /var/run/docker.sock",
+        ),
         ("@volumes: ['root:/host']", "a mount of /etc"),
         ("@networks: [outer]", "the host network"),
     ] {
-        let stack = read(&[service, shared]).unwrap().stack("shop", &context()).unwrap();
-        assert!(stack.warnings.iter().any(|it| it.message.ends_with(expected)), "{service}");
+        let stack = read(&[service, shared])
+            .unwrap()
+            .stack("shop", &context())
+            .unwrap();
+        assert!(
+            stack.warnings.iter().any(|it| it.message.ends_with(expected)),
+            "{service}"
+        );
     }
 }

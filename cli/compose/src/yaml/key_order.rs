@@ -26,10 +26,18 @@ pub fn key_order(one: &str, other: &str) -> Ordering {
 ///
 /// Leading zeros are significant only if `at` is in the middle of a number and follows a nonzero digit of that number.
 fn number(text: &[char], at: usize) -> (usize, Vec<char>, usize) {
-    let digits: Vec<char> = text[at..].iter().copied().take_while(char::is_ascii_digit).collect();
+    let digits: Vec<char> = text[at..]
+        .iter()
+        .copied()
+        .take_while(char::is_ascii_digit)
+        .collect();
     let before = text[..at].iter().rev().take_while(|digit| digit.is_ascii_digit());
     let is_within = before.clone().any(|digit| *digit != '0');
-    let zeros = if is_within { 0 } else { digits.iter().take_while(|digit| **digit == '0').count() };
+    let zeros = if is_within {
+        0
+    } else {
+        digits.iter().take_while(|digit| **digit == '0').count()
+    };
     (digits.len() - zeros, digits[zeros..].to_vec(), digits.len())
 }
 
@@ -40,8 +48,9 @@ mod tests {
     /// Checks that YAML mapping keys are sorted in the same order as in the Docker CLI's output.
     #[test]
     fn key_order_matches_go_yaml() {
-        let expected =
-            ["1", "2", "10", "Z", "a b", "a-b", "a.b", "a: b", "a_b", "a2", "a10", "aB", "ab", "true", "é"];
+        let expected = [
+            "1", "2", "10", "Z", "a b", "a-b", "a.b", "a: b", "a_b", "a2", "a10", "aB", "ab", "true", "é",
+        ];
         let mut keys = expected;
         keys.reverse();
         keys.sort_by(|one, other| key_order(one, other));

@@ -1,8 +1,9 @@
 //! Parses YAML into JSON values, expanding aliases and merge keys.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use libyaml_safer::{EventData, Mark, Parser, ScalarStyle};
+use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, StrInput, Tag};
 use serde_json::{Map, Value};
 
 use super::scalar::{number_text, resolve};
@@ -29,8 +30,8 @@ const BYTES_PER_VALUE: usize = 128;
 /// Maximum length in bytes of a key path in `Document::lines`. Longer paths are not recorded, to limit memory use.
 const MAX_PATH: usize = 512;
 
-/// Prefix of the tags of YAML's core schema, such as `!!str`.
-const CORE_TAG_PREFIX: &str = "tag:yaml.org,2002:";
+/// Maximum number of dashes that [`quote_dashes`] repairs, each of which costs a pass. A further one is an error.
+const MAX_DASHES: usize = 64;
 
 /// A parsed YAML document.
 #[derive(Debug, Default)]
@@ -47,12 +48,9 @@ pub struct Document {
 ///
 /// Fails on invalid YAML, on duplicate keys, and if the document exceeds the depth or size limit.
 pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<Document>, YamlError> {
-    // Make sure that the text ends with a newline. The parser panics if a block scalar ends the input without one.
-    let text = format!("{}\n", text.strip_suffix('\n').unwrap_or(text));
-    let mut parser = Parser::new();
-    parser.set_input(text.as_bytes());
+    let text = quote_dashes(text);
     let mut composer = Composer {
-        parser,
+        parser: parser(&text),
         dialect,
         anchors: BTreeMap::new(),
         values: 0,
@@ -62,29 +60,58 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<Document>, YamlError> {
     let mut documents = Vec::new();
     while documents.is_empty() || dialect == Dialect::Compose {
         match composer.next_event()? {
-            (
-                EventData::StreamStart { .. }
-                | EventData::DocumentStart { .. }
-                | EventData::DocumentEnd { .. },
-                _,
-            ) => {}
-            (EventData::StreamEnd, _) => break,
+            (Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. }, _) => {}
+            (Event::StreamEnd { .. }, _) => break,
             (event, line) => {
                 let value = composer.value(event, line, 0)?;
-                let document = Document { value, ..std::mem::take(&mut composer.document) };
+                let document = Document {
+                    value,
+                    ..std::mem::take(&mut composer.document)
+                };
                 documents.extend((!document.value.is_null()).then_some(document));
             }
         }
     }
-    Ok(if documents.is_empty() { vec![Document::default()] } else { documents })
+    Ok(if documents.is_empty() {
+        vec![Document::default()]
+    } else {
+        documents
+    })
+}
+
+fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    let mut options = Options::default();
+    options.block_scalar_eof_without_line_feed = true;
+    options.emit_unresolved_aliases = true;
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// Quotes the lone dashes in flow collections, as in `[wget, -O, -, URL]`. Compose accepts them, although YAML does not.
+fn quote_dashes(text: &str) -> Cow<'_, str> {
+    let mut text = Cow::from(text);
+    for _ in 0..MAX_DASHES {
+        let may_have_dash = ["-,", "-]", "-}"].iter().any(|it| text.contains(it));
+        let error = may_have_dash
+            .then(|| parser(&text).find_map(Result::err))
+            .flatten();
+        let dash = error.filter(|it| matches!(it.kind(), ErrorKind::PlainScalarStartsWithDashFlowIndicator));
+        let Some(at) = dash.and_then(|it| it.marker().byte_offset()) else {
+            break;
+        };
+        text.to_mut().replace_range(at..=at, "'-'");
+    }
+    text
 }
 
 fn error_at(line: usize, reason: impl Into<String>) -> YamlError {
-    YamlError { line, reason: reason.into() }
+    YamlError {
+        line,
+        reason: reason.into(),
+    }
 }
 
-fn line_of(mark: Mark) -> usize {
-    usize::try_from(mark.line).unwrap_or_default() + 1
+fn too_deep(line: usize) -> YamlError {
+    error_at(line, format!("more than {MAX_DEPTH} levels of nesting"))
 }
 
 #[derive(Clone)]
@@ -95,9 +122,9 @@ struct Anchor {
 }
 
 struct Composer<'a> {
-    parser: Parser<&'a [u8]>,
+    parser: Parser<'a, StrInput<'a>>,
     dialect: Dialect,
-    anchors: BTreeMap<String, Anchor>,
+    anchors: BTreeMap<usize, Anchor>,
     /// Number of values parsed so far, including alias expansions.
     values: usize,
     /// The keys and list indexes that lead to the current value.
@@ -105,50 +132,72 @@ struct Composer<'a> {
     document: Document,
 }
 
-impl Composer<'_> {
+impl<'a> Composer<'a> {
     /// Returns the next event and its line number.
-    fn next_event(&mut self) -> Result<(EventData, usize), YamlError> {
-        match self.parser.parse() {
-            Ok(event) => Ok((event.data, line_of(event.start_mark))),
-            Err(error) => Err(error_at(error.problem_mark().map_or(1, line_of), error.problem())),
+    fn next_event(&mut self) -> Result<(Event<'a>, usize), YamlError> {
+        match self.parser.next_event() {
+            Some(Ok((event, span))) => Ok((event, span.start.line())),
+            Some(Err(error)) if matches!(error.kind(), ErrorKind::RecursionLimitExceeded) => {
+                Err(too_deep(error.marker().line()))
+            }
+            Some(Err(error)) => Err(error_at(error.marker().line(), error.info())),
+            None => Err(error_at(1, "the document is incomplete")),
         }
     }
 
     /// Parses the value that starts with `event`.
-    fn value(&mut self, event: EventData, at: usize, depth: usize) -> Result<Value, YamlError> {
+    fn value(&mut self, event: Event<'a>, at: usize, depth: usize) -> Result<Value, YamlError> {
         if depth > MAX_DEPTH {
-            return Err(error_at(at, format!("more than {MAX_DEPTH} levels of nesting")));
+            return Err(too_deep(at));
         }
         let first_tag = self.document.replaced.len();
-        if matches!(tag(&event), "!reset" | "!override") {
+        if matches!(&*tag(&event), "!reset" | "!override") {
             self.replace(&[], at)?;
         }
         let (anchor, value) = match event {
-            EventData::Alias { anchor } => {
-                let unknown =
-                    || error_at(at, format!("anchor {anchor:?} is not defined, or contains itself"));
-                let Anchor { value, replaced } = self.anchors.get(&anchor).cloned().ok_or_else(unknown)?;
+            Event::UnresolvedAlias { name, .. } => {
+                return Err(error_at(at, format!("anchor {name:?} is not defined")));
+            }
+            Event::Alias { anchor_id, .. } => {
+                let known = self.anchors.get(&anchor_id).cloned();
+                let Anchor { value, replaced } =
+                    known.ok_or_else(|| error_at(at, "the anchor contains itself"))?;
                 if self.dialect == Dialect::Compose {
                     replaced.iter().try_for_each(|path| self.replace(path, at))?;
                 }
                 self.count(size(&value), at)?;
                 return Ok(value);
             }
-            EventData::Scalar { anchor, tag, value, style, .. } => {
-                let tag = tag.as_deref().and_then(|tag| tag.strip_prefix(CORE_TAG_PREFIX));
-                (anchor, scalar(&value, style, tag))
+            Event::Scalar { value, .. } if mesh_text::is_damaged(&value) => {
+                return Err(error_at(at, mesh_text::DAMAGED));
             }
-            EventData::SequenceStart { anchor, .. } => (anchor, self.list(depth)?),
-            EventData::MappingStart { anchor, .. } => (anchor, self.mapping(depth)?),
+            Event::Scalar {
+                anchor_id,
+                tag,
+                value,
+                style,
+                ..
+            } => (
+                anchor_id,
+                scalar(&value, style, tag.as_deref().and_then(Tag::core_suffix)),
+            ),
+            Event::SequenceStart { anchor_id, .. } => (anchor_id, self.list(depth)?),
+            Event::MappingStart { anchor_id, .. } => (anchor_id, self.mapping(depth)?),
             _ => return Err(error_at(at, "a value is missing")),
         };
         self.count(1, at)?;
-        if let Some(anchor) = anchor {
+        if anchor != 0 {
             self.count(size(&value), at)?;
             let (tags, outer) = (&self.document.replaced[first_tag..], self.keys().count());
             let replaced: Vec<_> = tags.iter().map(|path| path[outer..].to_vec()).collect();
             self.count(replaced.iter().map(Vec::len).sum(), at)?;
-            self.anchors.insert(anchor, Anchor { value: value.clone(), replaced });
+            self.anchors.insert(
+                anchor,
+                Anchor {
+                    value: value.clone(),
+                    replaced,
+                },
+            );
         }
         Ok(value)
     }
@@ -158,7 +207,7 @@ impl Composer<'_> {
         &mut self,
         name: String,
         line: usize,
-        event: EventData,
+        event: Event<'a>,
         depth: usize,
     ) -> Result<Value, YamlError> {
         self.path.push(name);
@@ -172,13 +221,17 @@ impl Composer<'_> {
 
     /// Returns the path at which the current value ends up.
     fn keys(&self) -> impl Iterator<Item = &String> {
-        self.path.iter().filter(|key| *key != "<<" || self.dialect == Dialect::Swarm)
+        self.path
+            .iter()
+            .filter(|key| *key != "<<" || self.dialect == Dialect::Swarm)
     }
 
     /// Records a `!reset` or `!override` tag at the path `inner` below the current value.
     fn replace(&mut self, inner: &[String], at: usize) -> Result<(), YamlError> {
         if self.keys().chain(inner).map(String::len).sum::<usize>() <= MAX_PATH {
-            self.document.replaced.push(self.keys().chain(inner).cloned().collect());
+            self.document
+                .replaced
+                .push(self.keys().chain(inner).cloned().collect());
         }
         self.count(self.path.len() + inner.len(), at)
     }
@@ -186,7 +239,10 @@ impl Composer<'_> {
     fn count(&mut self, more: usize, at: usize) -> Result<(), YamlError> {
         self.values += more;
         if self.values > MAX_VALUES {
-            Err(error_at(at, format!("more than {MAX_VALUES} values")))
+            Err(error_at(
+                at,
+                format!("the file has more than the limit of {MAX_VALUES} values"),
+            ))
         } else {
             Ok(())
         }
@@ -196,7 +252,7 @@ impl Composer<'_> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                (EventData::SequenceEnd, _) => return Ok(Value::Array(items)),
+                (Event::SequenceEnd { .. }, _) => return Ok(Value::Array(items)),
                 (event, at) => items.push(self.child(items.len().to_string(), at, event, depth)?),
             }
         }
@@ -208,17 +264,19 @@ impl Composer<'_> {
         let mut lines: BTreeMap<String, usize> = BTreeMap::new();
         loop {
             let (event, at) = self.next_event()?;
-            if event == EventData::MappingEnd {
+            if matches!(event, Event::MappingEnd { .. }) {
                 break;
             }
-            if matches!(tag(&event), "!reset" | "!override") {
+            if matches!(&*tag(&event), "!reset" | "!override") {
                 return Err(error_at(at, "the tag belongs after the key and its colon"));
             }
-            let is_merge =
-                matches!(&event, EventData::Scalar { value, style: ScalarStyle::Plain, .. } if value == "<<");
+            let is_merge = matches!(&event, Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if value == "<<");
             let key = key_text(self.value(event, at, depth + 1)?, at)?;
             if let Some(line) = lines.insert(key.clone(), at) {
-                return Err(error_at(at, format!("mapping key {key:?} already defined at line {line}")));
+                return Err(error_at(
+                    at,
+                    format!("mapping key {key:?} already defined at line {line}"),
+                ));
             }
             let (event, _) = self.next_event()?;
             let is_reset = tag(&event) == "!reset";
@@ -232,7 +290,11 @@ impl Composer<'_> {
         }
         // The mapping's own keys take precedence over merged keys. Among the merged mappings, an earlier one takes
         // precedence over a later one.
-        for (key, value) in merged.into_iter().flatten().filter(|(key, _)| !lines.contains_key(key)) {
+        for (key, value) in merged
+            .into_iter()
+            .flatten()
+            .filter(|(key, _)| !lines.contains_key(key))
+        {
             fields.entry(key).or_insert(value);
         }
         Ok(Value::Object(fields))
@@ -240,20 +302,15 @@ impl Composer<'_> {
 }
 
 /// Returns the tag of the value that starts with `event`, or an empty string if it has none.
-fn tag(event: &EventData) -> &str {
-    match event {
-        EventData::Scalar { tag, .. }
-        | EventData::SequenceStart { tag, .. }
-        | EventData::MappingStart { tag, .. } => tag.as_deref().unwrap_or_default(),
-        _ => "",
-    }
+fn tag(event: &Event<'_>) -> String {
+    event.tag().map(Tag::original).unwrap_or_default()
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
     let found = match tag {
         Some("str") => None,
         Some(_) => resolve(text),
-        None if style == ScalarStyle::Plain => resolve(text),
+        None if matches!(style, ScalarStyle::Plain { .. }) => resolve(text),
         None => None,
     };
     found.unwrap_or_else(|| text.into())
@@ -282,13 +339,19 @@ fn mappings(value: Value) -> Option<Vec<Map<String, Value>>> {
     values.into_iter().map(mapping).collect()
 }
 
+/// Returns the approximate memory that a copy of `value` costs until the project is converted, in bytes.
+pub fn cost(value: &Value) -> usize {
+    size(value) * BYTES_PER_VALUE
+}
+
 /// Returns the number of values in `value`, counting itself and all nested values. Long strings count as several.
 fn size(value: &Value) -> usize {
     1 + match value {
         Value::Array(items) => items.iter().map(size).sum(),
-        Value::Object(fields) => {
-            fields.iter().map(|(key, value)| key.len() / BYTES_PER_VALUE + size(value)).sum()
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(key, value)| key.len() / BYTES_PER_VALUE + size(value))
+            .sum(),
         Value::String(text) => text.len() / BYTES_PER_VALUE,
         _ => 0,
     }
@@ -314,7 +377,11 @@ mod tests {
         ] {
             assert_eq!(parse(text), Ok(expected), "{text}");
         }
-        assert_eq!(parse("a: |\n  b"), Ok(json!({"a": "b\n"})));
+        assert_eq!(parse("a: |\n  b"), Ok(json!({"a": "b"})));
+        assert_eq!(
+            parse("{a: !reset, b: &c.d 1, e: *c.d}"),
+            Ok(json!({"b": 1, "e": 1}))
+        );
     }
 
     #[test]
@@ -345,11 +412,18 @@ mod tests {
             ("a: &x [*x]\n", 1, "contains itself"),
             ("a:\n  <<: 5\n", 2, "map merge requires map"),
             ("[a]: b\n", 1, "a mapping key must be a string"),
-            ("a: [b\n", 2, ""),
+            ("a: [b\n", 1, ""),
+            ("# \u{fffd}\na: \u{fffd}\n", 2, "cannot be decoded"),
         ] {
             match parse(text) {
-                Err(YamlError { line: found, reason: message }) => {
-                    assert!(found == line && message.contains(reason), "{text:?}: line {found}: {message}");
+                Err(YamlError {
+                    line: found,
+                    reason: message,
+                }) => {
+                    assert!(
+                        found == line && message.contains(reason),
+                        "{text:?}: line {found}: {message}"
+                    );
                 }
                 other => panic!("{text:?}: {other:?}"),
             }

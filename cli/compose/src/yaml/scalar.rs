@@ -47,7 +47,11 @@ fn integer(text: &str) -> Option<Number> {
         return None;
     }
     let size = u64::from_str_radix(digits, base).ok()?;
-    if negative { 0_i64.checked_sub_unsigned(size).map(Number::from) } else { Some(Number::from(size)) }
+    if negative {
+        0_i64.checked_sub_unsigned(size).map(Number::from)
+    } else {
+        Some(Number::from(size))
+    }
 }
 
 /// Returns whether `text` is a decimal number, such as `1.5`, `.5`, `1.` or `-1e+3`.
@@ -75,12 +79,17 @@ fn time(text: &str) -> Option<String> {
     let mut parts = text.split('-').map(str::parse::<i16>);
     let (year, month, day) = (parts.next()?.ok()?, parts.next()?.ok()?, parts.next()?.ok()?);
     let date = Date::new(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?).ok()?;
-    parts.next().is_none().then(|| format!("{date} 00:00:00 +0000 UTC"))
+    parts
+        .next()
+        .is_none()
+        .then(|| format!("{date} 00:00:00 +0000 UTC"))
 }
 
 /// Formats a number like Go does: `5`, `1.1`, `1e+06`.
 pub fn number_text(number: &Number) -> String {
-    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
+    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else {
+        return number.to_string();
+    };
     let scientific = format!("{float:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     match exponent.parse::<i32>() {
@@ -137,9 +146,20 @@ mod tests {
         ] {
             assert_eq!(resolve(text), Some(value), "{text}");
         }
-        for text in
-            ["yes", "on", "12:30", "1.2.3", "0x", "-", "...", "1e", "10.0.0.1/8", "2020-13-01", "a", "é"]
-        {
+        for text in [
+            "yes",
+            "on",
+            "12:30",
+            "1.2.3",
+            "0x",
+            "-",
+            "...",
+            "1e",
+            "10.0.0.1/8",
+            "2020-13-01",
+            "a",
+            "é",
+        ] {
             assert_eq!(resolve(text), None, "{text}");
         }
     }

@@ -79,7 +79,9 @@ fn literal(text: &str, indent: usize) -> Option<String> {
         && !text.starts_with('\n')
         && !text.ends_with(' ')
         && !text.contains(" \n")
-        && text.chars().all(|ch| ch == '\t' || ch == '\n' || is_printable(ch));
+        && text
+            .chars()
+            .all(|ch| ch == '\t' || ch == '\n' || is_printable(ch));
     if !is_representable {
         return None;
     }
@@ -90,9 +92,16 @@ fn literal(text: &str, indent: usize) -> Option<String> {
         Some(body) => (body, ""),
     };
     let line = |line: &str| {
-        if line.is_empty() { "\n".to_owned() } else { format!("\n{}{line}", " ".repeat(indent)) }
+        if line.is_empty() {
+            "\n".to_owned()
+        } else {
+            format!("\n{}{line}", " ".repeat(indent))
+        }
     };
-    Some(format!("|{hint}{end}{}", body.split('\n').map(line).collect::<String>()))
+    Some(format!(
+        "|{hint}{end}{}",
+        body.split('\n').map(line).collect::<String>()
+    ))
 }
 
 /// Formats a string on one line, quoting and escaping it if necessary.
@@ -210,16 +219,22 @@ mod tests {
             ("a\r", r#""a\r""#),
         ] {
             assert_eq!(quoted(text), written);
-            assert_eq!(parse(written, crate::Dialect::Swarm).unwrap().remove(0).value, text);
+            assert_eq!(
+                parse(written, crate::Dialect::Swarm).unwrap().remove(0).value,
+                text
+            );
         }
     }
 
     fn node(value: Value) -> Node {
         match value {
             Value::Array(items) => Node::List(items.into_iter().map(node).collect()),
-            Value::Object(fields) => {
-                Node::Mapping(fields.into_iter().map(|(key, value)| (key, node(value))).collect())
-            }
+            Value::Object(fields) => Node::Mapping(
+                fields
+                    .into_iter()
+                    .map(|(key, value)| (key, node(value)))
+                    .collect(),
+            ),
             scalar => Node::Scalar(scalar),
         }
     }
@@ -228,6 +243,9 @@ mod tests {
     fn document_round_trips_through_parse_and_write() {
         let text = "a: 1\nb:\n  - x\n  - c: |-\n      1\n\n      2\n    d: {}\n  - - 1\n    - []\n  - |2+\n     a\n\ne: |\n  x\n\
                     f: \"a \\nb\"\ng: null\n";
-        assert_eq!(write(&node(parse(text, crate::Dialect::Swarm).unwrap().remove(0).value)), text);
+        assert_eq!(
+            write(&node(parse(text, crate::Dialect::Swarm).unwrap().remove(0).value)),
+            text
+        );
     }
 }

@@ -21,19 +21,27 @@ type Bars = (&'static str, fn(&EdgeTraffic) -> Option<f64>);
 pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let parameters =
         ["caller", "target", "port"].map(|name| format!("{name}={}", percent_encode(query.get(name))));
-    let history: TrafficHistory =
-        daemon.get(&format!("/mesh/v1/map/history?{}", parameters.join("&"))).await?;
+    let history: TrafficHistory = daemon
+        .get(&format!("/mesh/v1/map/history?{}", parameters.join("&")))
+        .await?;
     let Some(latest) = history.minutes.last() else {
         return Ok(widgets::empty("No traffic in the last hour."));
     };
     let markers = deployments(daemon, query.get("target"), history.now).await;
-    let unit =
-        if latest.traffic.requests.is_some() { "Requests per second" } else { "Connections per second" };
+    let unit = if latest.traffic.requests.is_some() {
+        "Requests per second"
+    } else {
+        "Connections per second"
+    };
     let latencies: [Bars; 2] = [
         ("back", |it| Some(it.requests.as_ref()?.p99? as f64)),
         ("front", |it| Some(it.requests.as_ref()?.p50? as f64)),
     ];
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value was a u64")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the value was a u64"
+    )]
     let time = |nanos: f64| duration(nanos as u64);
     Ok(html! {
         div.charts {
@@ -59,7 +67,13 @@ async fn deployments(daemon: &Daemon, service: &str, now: u64) -> Vec<(u64, &'st
         };
         Some((now.saturating_sub(event.time.unsigned_abs()), what))
     };
-    daemon.lines(&path).await.unwrap_or_default().into_iter().filter_map(marker).collect()
+    daemon
+        .lines(&path)
+        .await
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(marker)
+        .collect()
 }
 
 fn chart(

@@ -39,27 +39,43 @@ pub struct Canvas<'a> {
 impl Canvas<'_> {
     /// Draws up to `EDGES_MAX` edges with their callers and targets. Traffic from a service to itself is not drawn.
     pub async fn draw(&self, all: Vec<&MapEdge>) -> Result<Markup, String> {
-        let mut edges: Vec<_> = all.iter().copied().filter(|edge| edge.caller != edge.target).collect();
+        let mut edges: Vec<_> = all
+            .iter()
+            .copied()
+            .filter(|edge| edge.caller != edge.target)
+            .collect();
         let hidden = edges.len().saturating_sub(EDGES_MAX);
         if hidden != 0 {
             // Select the edges to draw round-robin by caller. Otherwise, one caller with many edges, such as a port
             // scanner, could use up the limit.
             edges.sort_by_key(|edge| (edge.traffic.denied != 0, !edge.target.is_service()));
             let mut ranks = BTreeMap::new();
-            let ranked = edges
-                .iter()
-                .map(|edge| (*ranks.entry(&edge.caller).and_modify(|rank| *rank += 1).or_insert(0), *edge));
+            let ranked = edges.iter().map(|edge| {
+                (
+                    *ranks
+                        .entry(&edge.caller)
+                        .and_modify(|rank| *rank += 1)
+                        .or_insert(0),
+                    *edge,
+                )
+            });
             let mut ranked: Vec<_> = ranked.collect();
             ranked.sort_by_key(|(rank, _)| *rank);
             edges = ranked.into_iter().take(EDGES_MAX).map(|(_, edge)| edge).collect();
         }
         let parties = Vec::from_iter(
-            edges.iter().flat_map(|edge| [&edge.caller, &edge.target]).collect::<BTreeSet<_>>(),
+            edges
+                .iter()
+                .flat_map(|edge| [&edge.caller, &edge.target])
+                .collect::<BTreeSet<_>>(),
         );
         let index = |party| parties.binary_search(&party).unwrap_or_default();
         let mut shape = Shape {
             nodes: parties.len(),
-            edges: edges.iter().map(|edge| (index(&edge.caller), index(&edge.target))).collect(),
+            edges: edges
+                .iter()
+                .map(|edge| (index(&edge.caller), index(&edge.target)))
+                .collect(),
             is_narrow: self.width < NARROW,
             is_compact: false,
         };
@@ -90,9 +106,17 @@ impl Canvas<'_> {
         reason = "a node is a few pixels wide"
     )]
     fn node(&self, party: &MapParty, (x, y): Point, (width, height): Point) -> Markup {
-        let service = self.services.get(party.name.as_str()).filter(|_| party.is_service());
+        let service = self
+            .services
+            .get(party.name.as_str())
+            .filter(|_| party.is_service());
         let (health, detail) = match (
-            service.map(|service| (problems::of_service(self.problems, service), update_state(service))),
+            service.map(|service| {
+                (
+                    problems::of_service(self.problems, service),
+                    update_state(service),
+                )
+            }),
             party.kind.as_str(),
         ) {
             (Some(((health, _), Some(state))), _) => (health, state.to_owned()),
@@ -135,7 +159,11 @@ impl Canvas<'_> {
 fn line(edge: &MapEdge, points: &[Point]) -> Markup {
     let middle = |(a, b): (Point, Point)| format!("{:.1} {:.1}", a.0.midpoint(b.0), a.1.midpoint(b.1));
     let at = |point: Point| middle((point, point));
-    let mut path: Vec<_> = points.first().map(|first| format!("M{}", at(*first))).into_iter().collect();
+    let mut path: Vec<_> = points
+        .first()
+        .map(|first| format!("M{}", at(*first)))
+        .into_iter()
+        .collect();
     for three in points.windows(3) {
         path.push(format!(
             "L{}Q{} {}",
@@ -145,8 +173,10 @@ fn line(edge: &MapEdge, points: &[Point]) -> Markup {
         ));
     }
     path.extend(points.last().map(|last| format!("L{}", at(*last))));
-    let (health, thickness) =
-        (Health::of(&edge.traffic).name(), 1.4 + 0.6 * (1.0 + rate(&edge.traffic)).log10().min(4.0));
+    let (health, thickness) = (
+        Health::of(&edge.traffic).name(),
+        1.4 + 0.6 * (1.0 + rate(&edge.traffic)).log10().min(4.0),
+    );
     html! { path.line.(health) d=(path.concat()) stroke-width=(format!("{thickness:.1}")) marker-end={ "url(#arrow-" (health) ")" } {} }
 }
 

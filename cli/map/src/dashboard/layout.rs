@@ -4,11 +4,12 @@
 //! metrics change.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::LabelPos;
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
+use parking_lot::Mutex;
 
 /// Maximum number of cached layouts. The cache is cleared when it is full.
 const CACHE_MAX: usize = 512;
@@ -37,7 +38,11 @@ impl Shape {
 
     /// Returns the width and height of an edge's label, in pixels.
     pub const fn label_size(&self) -> (f64, f64) {
-        if self.is_compact { (14.0, 14.0) } else { (100.0, 34.0) }
+        if self.is_compact {
+            (14.0, 14.0)
+        } else {
+            (100.0, 34.0)
+        }
     }
 }
 
@@ -58,14 +63,16 @@ pub struct Layouts(Mutex<HashMap<Shape, Arc<Layout>>>);
 impl Layouts {
     /// Returns the cached layout for `shape`. On a cache miss, computes the layout on a blocking thread.
     pub async fn get(&self, shape: &Shape) -> Result<Arc<Layout>, String> {
-        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(layout) = cache().get(shape) {
+        if let Some(layout) = self.0.lock().get(shape) {
             return Ok(Arc::clone(layout));
         }
         let owned = shape.clone();
-        let layout = tokio::task::spawn_blocking(move || compute(&owned)).await.ok().flatten();
+        let layout = tokio::task::spawn_blocking(move || compute(&owned))
+            .await
+            .ok()
+            .flatten();
         let layout = Arc::new(layout.ok_or("cannot lay out this graph")?);
-        let mut cache = cache();
+        let mut cache = self.0.lock();
         if cache.len() >= CACHE_MAX {
             cache.clear();
         }
@@ -74,18 +81,33 @@ impl Layouts {
 }
 
 fn compute(shape: &Shape) -> Option<Layout> {
-    let mut graph = Graph::with_options(GraphOptions { directed: true, multigraph: true, compound: true });
+    let mut graph = Graph::with_options(GraphOptions {
+        directed: true,
+        multigraph: true,
+        compound: true,
+    });
     let ((width, height), label) = (shape.node_size(), shape.label_size());
     for node in 0..shape.nodes {
-        graph.set_node(format!("n{node}"), Some(NodeLabel { width, height, ..NodeLabel::default() }));
+        graph.set_node(
+            format!("n{node}"),
+            Some(NodeLabel {
+                width,
+                height,
+                ..NodeLabel::default()
+            }),
+        );
     }
     let name = |(index, (from, to)): (usize, &(usize, usize))| {
         [format!("n{from}"), format!("n{to}"), index.to_string()]
     };
     let names: Vec<_> = shape.edges.iter().enumerate().map(name).collect();
     for [from, to, name] in &names {
-        let label =
-            EdgeLabel { width: label.0, height: label.1, labelpos: LabelPos::Center, ..EdgeLabel::default() };
+        let label = EdgeLabel {
+            width: label.0,
+            height: label.1,
+            labelpos: LabelPos::Center,
+            ..EdgeLabel::default()
+        };
         graph.set_edge(from.as_str(), to.as_str(), Some(label), Some(name.as_str()));
     }
     let rankdir = if shape.is_narrow { RankDir::TB } else { RankDir::LR };
@@ -99,18 +121,30 @@ fn compute(shape: &Shape) -> Option<Layout> {
         ..LayoutOptions::default()
     };
     dagre::layout(&mut graph, Some(options));
-    let node = |index| graph.node(&format!("n{index}")).and_then(|node| node.x.zip(node.y));
+    let node = |index| {
+        graph
+            .node(&format!("n{index}"))
+            .and_then(|node| node.x.zip(node.y))
+    };
     let edge = |[from, to, name]: &[String; 3]| {
         let edge = graph.edge(from, to, Some(name))?;
-        Some((edge.x.zip(edge.y)?, edge.points.iter().map(|point| (point.x, point.y)).collect()))
+        Some((
+            edge.x.zip(edge.y)?,
+            edge.points.iter().map(|point| (point.x, point.y)).collect(),
+        ))
     };
     let nodes: Vec<Point> = (0..shape.nodes).map(node).collect::<Option<_>>()?;
     let edges: Vec<(Point, Vec<Point>)> = names.iter().map(edge).collect::<Option<_>>()?;
     let corners = nodes.iter().map(|(x, y)| (x + width / 2.0, y + height / 2.0));
-    let corners = corners.chain(edges.iter().map(|((x, y), _)| (x + label.0 / 2.0, y + label.1 / 2.0)));
+    let corners = corners.chain(
+        edges
+            .iter()
+            .map(|((x, y), _)| (x + label.0 / 2.0, y + label.1 / 2.0)),
+    );
     let corners = corners.chain(edges.iter().flat_map(|(_, points)| points.iter().copied()));
-    let size =
-        corners.fold((0.0, 0.0), |size: Point, (x, y)| (size.0.max(x + MARGIN), size.1.max(y + MARGIN)));
+    let size = corners.fold((0.0, 0.0), |size: Point, (x, y)| {
+        (size.0.max(x + MARGIN), size.1.max(y + MARGIN))
+    });
     Some(Layout { size, nodes, edges })
 }
 
@@ -136,9 +170,16 @@ mod tests {
             };
             let layout = compute(&shape).unwrap();
             assert_eq!(Some(&layout), compute(&shape).as_ref(), "seed {seed}");
-            let labels = layout.edges.iter().map(|(centre, _)| (*centre, shape.label_size()));
-            let boxes: Vec<_> =
-                layout.nodes.iter().map(|centre| (*centre, shape.node_size())).chain(labels).collect();
+            let labels = layout
+                .edges
+                .iter()
+                .map(|(centre, _)| (*centre, shape.label_size()));
+            let boxes: Vec<_> = layout
+                .nodes
+                .iter()
+                .map(|centre| (*centre, shape.node_size()))
+                .chain(labels)
+                .collect();
             for (index, ((x, y), (width, height))) in boxes.iter().enumerate() {
                 assert!(x - width / 2.0 >= 0.0 && y - height / 2.0 >= 0.0, "seed {seed}");
                 let overlaps = |(centre, size): &(Point, Point)| {

@@ -15,15 +15,23 @@ const ROWS_MAX: usize = 100;
 const BACKENDS_MAX: usize = 10;
 
 /// The name and the placeholder of each text field that filters the flows. The names are those of the API's filters.
-pub const FLOW_FILTERS: [(&str, &str); 4] =
-    [("service", "Service"), ("node", "Node"), ("address", "Address"), ("port", "Port")];
+pub const FLOW_FILTERS: [(&str, &str); 4] = [
+    ("service", "Service"),
+    ("node", "Node"),
+    ("address", "Address"),
+    ("port", "Port"),
+];
 
 /// Renders a table of `flows`, which are either tracked flows or events.
 pub fn flow_table<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> Markup {
     let size = |count: Option<u64>| optional(count.map(bytes));
     let end = |name: &str, address: &str| html! { (name) " " span.detail { (address) } };
     let row = |flow: &Flow| {
-        let state = if flow.event.is_empty() { &flow.state } else { &flow.event };
+        let state = if flow.event.is_empty() {
+            &flow.state
+        } else {
+            &flow.event
+        };
         let health = match state.as_str() {
             "established" => Health::Good,
             "dropped" if !flow.label.is_empty() => Health::Denied,
@@ -38,27 +46,54 @@ pub fn flow_table<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> Markup {
         };
         let state = html! { (badge(health, state)) " " span.detail { (flow.reason) " " (flow.label) } };
         let from = end(short_task_name(&flow.caller_task), &flow.client);
-        [from, to, text(&flow.node), state, age(&flow.time), size(flow.sent), size(flow.received)]
+        [
+            from,
+            to,
+            text(&flow.node),
+            state,
+            age(&flow.time),
+            size(flow.sent),
+            size(flow.received),
+        ]
     };
-    table(["From", "To", "Node", "State", "Time", "Sent", "Received"], flows.into_iter().map(row))
+    table(
+        ["From", "To", "Node", "State", "Time", "Sent", "Received"],
+        flows.into_iter().map(row),
+    )
 }
 
 /// Renders the flows that match the page's filters. The parameter `show` selects the `failures` or all `events` of the
 /// selected period, and otherwise the tracked flows.
 pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let fields = FLOW_FILTERS.map(|(name, _)| (name, query.get(name).trim()));
-    let mut wanted: Vec<_> = fields.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    let mut wanted: Vec<_> = fields
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .collect();
     if query.get("show") == "failures" {
         wanted.extend(["refused", "dropped", "audited"].map(|event| ("event", event)));
     }
     let is_past = matches!(query.get("show"), "failures" | "events");
     let since = Timestamp::now().as_second() - i64::from(query.period());
-    let period = if is_past { format!("&since={since}") } else { String::new() };
-    let path = format!("/mesh/v1/cluster/flows?limit={ROWS_MAX}&{}{period}", filters(&wanted));
-    let (mut flows, warnings): (Vec<Flow>, Vec<Flow>) =
-        daemon.lines(&path).await?.into_iter().partition(|flow: &Flow| flow.warning.is_empty());
+    let period = if is_past {
+        format!("&since={since}")
+    } else {
+        String::new()
+    };
+    let path = format!(
+        "/mesh/v1/cluster/flows?limit={ROWS_MAX}&{}{period}",
+        filters(&wanted)
+    );
+    let (mut flows, warnings): (Vec<Flow>, Vec<Flow>) = daemon
+        .lines(&path)
+        .await?
+        .into_iter()
+        .partition(|flow: &Flow| flow.warning.is_empty());
     flows.sort_by_cached_key(|flow| {
-        (flow.state == "closing", std::cmp::Reverse(flow.time.parse::<Timestamp>().ok()))
+        (
+            flow.state == "closing",
+            std::cmp::Reverse(flow.time.parse::<Timestamp>().ok()),
+        )
     });
     Ok(html! {
         div { (widgets::warnings(&warnings.into_iter().map(|it| it.warning).collect::<Vec<_>>())) }
@@ -87,7 +122,11 @@ pub async fn vips(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             }
             @if vip.backends.len() > BACKENDS_MAX { div.detail { "and " (vip.backends.len() - BACKENDS_MAX) " more" } }
         };
-        let network = if vip.published_port == 0 { &vip.network } else { "published" };
+        let network = if vip.published_port == 0 {
+            &vip.network
+        } else {
+            "published"
+        };
         [
             html! { a href=(service_link(&vip.service)) { (vip.service) } },
             text(vip.frontend()),

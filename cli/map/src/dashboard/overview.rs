@@ -13,20 +13,27 @@ use mesh_api::map::{MapEdge, MapParty, ServiceMap};
 use super::graph::Canvas;
 use super::layout::Layouts;
 use super::problems;
-use super::widgets::{self, Query, service_link, text, tile, value};
+use super::widgets::{self, Query, service_link, text, tile};
 use crate::Daemon;
-use crate::summary::{NOT_MEASURED, duration, number, percent, rate, short_name, slowest_service};
+use crate::summary::{duration, number, percent, rate, short_name, slowest_service};
 
 /// The horizontal padding and border of a stack's card, in pixels.
 const CARD_PADDING: f64 = 34.0;
 const SERVICES: &str = "/services?status=true";
 
 fn stack_of(service: &Service) -> &str {
-    service.spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str)
+    service
+        .spec
+        .labels
+        .get(NAMESPACE_LABEL)
+        .map_or("", String::as_str)
 }
 
 fn by_name(services: &[Service]) -> BTreeMap<&str, &Service> {
-    services.iter().map(|service| (service.spec.name.as_str(), service)).collect()
+    services
+        .iter()
+        .map(|service| (service.spec.name.as_str(), service))
+        .collect()
 }
 
 /// Renders the front page.
@@ -44,15 +51,21 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
     let services = &by_name(&services);
     let mut stacks = BTreeMap::<_, Vec<_>>::new();
     for service in services.values() {
-        stacks.entry((stack_of(service).is_empty(), stack_of(service))).or_default().push(*service);
+        stacks
+            .entry((stack_of(service).is_empty(), stack_of(service)))
+            .or_default()
+            .push(*service);
     }
     let mut cards = Vec::new();
     for ((_, stack), members) in stacks {
         let is_member = |party: &MapParty| {
             party.is_service() && party.stack == stack && services.contains_key(party.name.as_str())
         };
-        let edges: Vec<_> =
-            map.edges.iter().filter(|edge| is_member(&edge.caller) || is_member(&edge.target)).collect();
+        let edges: Vec<_> = map
+            .edges
+            .iter()
+            .filter(|edge| is_member(&edge.caller) || is_member(&edge.target))
+            .collect();
         cards.push(
             stack_card(
                 &Canvas {
@@ -84,12 +97,22 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
 }
 
 async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEdge>) -> Markup {
-    let drawn =
-        edges.iter().filter(|edge| edge.caller != edge.target).flat_map(|edge| [&edge.caller, &edge.target]);
-    let drawn: BTreeSet<_> =
-        drawn.filter(|party| party.is_service()).map(|party| party.name.as_str()).collect();
-    let idle: Vec<_> = members.iter().filter(|service| !drawn.contains(service.spec.name.as_str())).collect();
-    let graph = canvas.draw(edges).await.unwrap_or_else(|error| widgets::error(&error));
+    let drawn = edges
+        .iter()
+        .filter(|edge| edge.caller != edge.target)
+        .flat_map(|edge| [&edge.caller, &edge.target]);
+    let drawn: BTreeSet<_> = drawn
+        .filter(|party| party.is_service())
+        .map(|party| party.name.as_str())
+        .collect();
+    let idle: Vec<_> = members
+        .iter()
+        .filter(|service| !drawn.contains(service.spec.name.as_str()))
+        .collect();
+    let graph = canvas
+        .draw(edges)
+        .await
+        .unwrap_or_else(|error| widgets::error(&error));
     html! {
         section.card.stack {
             h2 {
@@ -115,10 +138,15 @@ async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEd
 
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
 fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
-    let http = || edges.iter().filter_map(|edge| Some((&edge.traffic, edge.traffic.requests.as_ref()?)));
-    let (total, failed) = http()
-        .fold((0.0, 0.0), |(total, failed), (_, it)| (total + it.total as f64, failed + it.failed as f64));
-    let measured = |text: String| if total > 0.0 { text } else { NOT_MEASURED.to_owned() };
+    let http = || {
+        edges
+            .iter()
+            .filter_map(|edge| Some((&edge.traffic, edge.traffic.requests.as_ref()?)))
+    };
+    let (total, failed) = http().fold((0.0, 0.0), |(total, failed), (_, it)| {
+        (total + it.total as f64, failed + it.failed as f64)
+    });
+    let measured = |text: String| widgets::optional((total > 0.0).then_some(text));
     let ready = nodes.iter().filter(|node| node.status.state == "ready").count();
     let slowest = match slowest_service(edges) {
         Some((party, own, Some(unmeasured))) => html! {
@@ -127,14 +155,14 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
         Some((party, own, None)) => html! {
             (widgets::party(party)) " " span.detail title="Median latency, minus that of its slowest dependency" { (duration(own)) " by itself" }
         },
-        None => value(NOT_MEASURED),
+        None => widgets::unmeasured(),
     };
     html! {
         dl.tiles {
             (tile("Services", &text(services)))
             (tile("Nodes ready", &html! { a href="nodes" { (ready) "/" (nodes.len()) } }))
-            (tile("HTTP requests", &value(&measured(format!("{}/s", number(http().map(|(traffic, _)| rate(traffic)).sum()))))))
-            (tile("HTTP success", &value(&measured(percent(1.0 - failed / total)))))
+            (tile("HTTP requests", &measured(format!("{}/s", number(http().map(|(traffic, _)| rate(traffic)).sum())))))
+            (tile("HTTP success", &measured(percent(1.0 - failed / total))))
             div.tile.wide { dt { "Slowest service" } dd { (slowest) } }
         }
     }
@@ -146,11 +174,19 @@ pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Re
     let (map, services, problems): (ServiceMap, Vec<Service>, _) =
         tokio::try_join!(daemon.get(&path), daemon.get(SERVICES), problems::fetch(daemon))?;
     let services = &by_name(&services);
-    let stack = services.get(query.get("name")).map_or("", |service| stack_of(service));
-    let graph =
-        Canvas { problems: &problems, layouts, services, stack, width: query.width(), has_table: true }
-            .draw(map.edges.iter().collect())
-            .await?;
+    let stack = services
+        .get(query.get("name"))
+        .map_or("", |service| stack_of(service));
+    let graph = Canvas {
+        problems: &problems,
+        layouts,
+        services,
+        stack,
+        width: query.width(),
+        has_table: true,
+    }
+    .draw(map.edges.iter().collect())
+    .await?;
     Ok(html! {
         div { (widgets::warnings(&map.warnings)) }
         @if map.edges.is_empty() { (widgets::empty("This service has had no traffic in the selected period.")) }
@@ -165,7 +201,10 @@ mod tests {
 
     #[test]
     fn service_with_unmeasured_dependency_is_not_blamed() {
-        for (dependency, is_blamed) in [(http_edge("web", "db", 2), true), (edge("web", "db", 5432), false)] {
+        for (dependency, is_blamed) in [
+            (http_edge("web", "db", 2), true),
+            (edge("web", "db", 5432), false),
+        ] {
             let page = totals(&[http_edge("(outside)", "web", 84), dependency], 2, &[]).into_string();
             assert_eq!(page.contains("by itself"), is_blamed, "{page}");
         }

@@ -73,8 +73,10 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
         }
         "edge" => {
             let edge = query.edge();
-            let (parameters, [caller, target]) =
-                (edge_query(&edge), [&edge.caller, &edge.target].map(|it| percent_encode(&it.name)));
+            let (parameters, [caller, target]) = (
+                edge_query(&edge),
+                [&edge.caller, &edge.target].map(|it| percent_encode(&it.name)),
+            );
             (
                 format!("{} → {}", edge.caller.name, edge.target.name),
                 html! {
@@ -120,8 +122,12 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
 }
 
 /// The name and the caption of each page that the header links to, apart from the map.
-const TABS: [(&str, &str); 4] =
-    [("flows", "Flows"), ("vips", "VIPs"), ("resources", "Resources"), ("nodes", "Nodes")];
+const TABS: [(&str, &str); 4] = [
+    ("flows", "Flows"),
+    ("vips", "VIPs"),
+    ("resources", "Resources"),
+    ("nodes", "Nodes"),
+];
 
 /// The legend's text for each of [`Health::ALL`].
 const MEANINGS: [&str; 5] = [

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
-use mesh_api::engine::task::Task;
+use mesh_api::engine::task::{Task, TaskCondition};
 use mesh_api::human::{host_port, printable, short_task_name};
 use mesh_api::label::Scheme;
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
@@ -17,7 +17,6 @@ use super::network::flow_table;
 use super::problems;
 use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, table, text, tile, update_state,
-    value,
 };
 use crate::summary::{self, Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
@@ -31,8 +30,9 @@ const EXAMPLE_CLIENT: &str = "203.0.113.7";
 
 /// Returns the service `name` with its task counts.
 async fn find_service(daemon: &Daemon, name: &str) -> Result<Service, String> {
-    let found: Vec<Service> =
-        daemon.get(&format!("/services?status=true&{}", filters(&[("name", name)]))).await?;
+    let found: Vec<Service> = daemon
+        .get(&format!("/services?status=true&{}", filters(&[("name", name)])))
+        .await?;
     found
         .into_iter()
         .find(|service| service.spec.name == name)
@@ -41,7 +41,10 @@ async fn find_service(daemon: &Daemon, name: &str) -> Result<Service, String> {
 
 /// Returns an image reference without its digest.
 fn image(spec: &TaskSpec) -> &str {
-    spec.container_spec.as_ref().and_then(|container| container.image.split('@').next()).unwrap_or_default()
+    spec.container_spec
+        .as_ref()
+        .and_then(|container| container.image.split('@').next())
+        .unwrap_or_default()
 }
 
 /// Renders a service's key facts and the progress of its update.
@@ -50,21 +53,37 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         tokio::try_join!(find_service(daemon, query.get("name")), problems::fetch(daemon))?;
     let (health, count) = problems::of_service(&problems, &service);
     let subject = SubjectKind::Service.named(&service.spec.name);
-    let own = problems.iter().filter(|problem| problem.with_consequences().any(|it| it.subject == subject));
+    let own = problems
+        .iter()
+        .filter(|problem| problem.with_consequences().any(|it| it.subject == subject));
     let ports = service
         .endpoint
         .ports
         .iter()
         .map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol));
-    let ports = Some(ports.chain(service.spec.describe_routes()).collect::<Vec<_>>().join(", "))
-        .filter(|ports| !ports.is_empty());
+    let ports = Some(
+        ports
+            .chain(service.spec.describe_routes())
+            .collect::<Vec<_>>()
+            .join(", "),
+    )
+    .filter(|ports| !ports.is_empty());
     let mut update = html! {};
     if let Some(status) = &service.update_status {
         let state = update_state(&service);
-        let rollout: Rollout = daemon.get(&format!("/mesh/v1/services/{}/rollout", service.id)).await?;
-        let done = rollout.replicas.iter().filter(|it| it.state == "running" && it.error.is_empty()).count();
-        let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
-        let name = state.unwrap_or(if status.state == "completed" { "completed" } else { "rolled back" });
+        let rollout: Rollout = daemon
+            .get(&format!("/mesh/v1/services/{}/rollout", service.id))
+            .await?;
+        let done = rollout.replicas.iter().filter(|it| it.is_ready).count();
+        let desired = service
+            .service_status
+            .as_ref()
+            .map_or(0, |status| status.desired_tasks);
+        let name = state.unwrap_or(if status.state == "completed" {
+            "completed"
+        } else {
+            "rolled back"
+        });
         update = html! {
             section.card {
                 h2 { "Update " (badge(health, name)) }
@@ -93,34 +112,54 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
+/// Returns the colour and the label for the condition of `task`.
+fn task_badge(task: &Task) -> (Health, &str) {
+    let state = task.status.state.as_str();
+    let check = task
+        .status
+        .container_status
+        .as_ref()
+        .map_or("", |container| container.health.as_str());
+    match task.status.condition.unwrap_or(TaskCondition::Unknown) {
+        TaskCondition::Serving | TaskCondition::Finished => (Health::Good, state),
+        TaskCondition::Unconfirmed => (Health::Unknown, "unknown"),
+        TaskCondition::Waiting if check == "failing" => (Health::Degraded, check),
+        TaskCondition::Stopping if check == "unhealthy" => (Health::Failing, check),
+        TaskCondition::Stopping if state == "running" => (Health::Unknown, "replaced"),
+        TaskCondition::Stopped if state == "orphaned" => (Health::Failing, state),
+        TaskCondition::Stopped if !task.status.err.is_empty() => (Health::Degraded, state),
+        TaskCondition::Failed => (Health::Failing, state),
+        TaskCondition::Starting
+        | TaskCondition::Waiting
+        | TaskCondition::Stopping
+        | TaskCondition::Stopped
+        | TaskCondition::Unknown => (Health::Unknown, state),
+    }
+}
+
 /// Renders a table of a service's tasks. Tasks whose desired state is `running` come first.
 pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
-    let paths =
-        (query.service_map_path(), format!("/mesh/v1/usage?service={}", percent_encode(query.get("name"))));
-    let (tasks, map, usage) =
-        tokio::join!(daemon.tasks_with_nodes(query.get("name")), daemon.get(&paths.0), daemon.get(&paths.1));
+    let paths = (
+        query.service_map_path(),
+        format!("/mesh/v1/usage?service={}", percent_encode(query.get("name"))),
+    );
+    let (tasks, map, usage) = tokio::join!(
+        daemon.tasks_with_nodes(query.get("name")),
+        daemon.get(&paths.0),
+        daemon.get(&paths.1)
+    );
     let (tasks, map, usage): (_, ServiceMap, ClusterUsage) =
         (tasks?, map.unwrap_or_default(), usage.unwrap_or_default());
     let row = |(task, node): &(Task, String)| {
-        let check = task.status.container_status.as_ref().map_or("", |container| container.health.as_str());
-        let (health, state) = match task.status.state.as_str() {
-            "running" if check == "unhealthy" => (Health::Failing, check),
-            "running" if matches!(task.desired_state.as_str(), "shutdown" | "remove") => {
-                (Health::Unknown, "replaced")
-            }
-            "running" if task.status.cause == Some(mesh_api::engine::task::TaskCause::NodeDown) => {
-                (Health::Unknown, "unknown")
-            }
-            "running" if check == "failing" => (Health::Degraded, check),
-            state @ "shutdown" if !task.status.err.is_empty() => (Health::Degraded, state),
-            state @ ("running" | "complete") => (Health::Good, state),
-            state @ ("failed" | "rejected" | "orphaned") => (Health::Failing, state),
-            state => (Health::Unknown, state),
-        };
+        let (health, state) = task_badge(task);
         let state = html! { (badge(health, state)) " " (age(&task.status.timestamp)) @if !task.status.err.is_empty() { div.detail { (task.status.err) } } };
         let name = html! { (short_task_name(&task.name)) div.detail { (format!("{:.12}", task.id)) } };
         let traffic = map.tasks.iter().find(|it| it.task == task.name);
-        let used = usage.nodes.iter().flat_map(|node| &node.tasks).find(|it| it.id == task.id);
+        let used = usage
+            .nodes
+            .iter()
+            .flat_map(|node| &node.tasks)
+            .find(|it| it.id == task.id);
         let [requests, open, cpu, memory, disk] = [
             optional(traffic.and_then(|it| it.requests)),
             optional(traffic.map(|it| format!("{} open, {} new", it.open, it.opened))),
@@ -128,8 +167,24 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             optional(used.map(|it| bytes(it.memory.used))),
             optional(used.map(|it| bytes(it.disk_bytes))),
         ]
-        .map(|cell| if task.status.state == "running" { cell } else { text("") });
-        [name, text(node), text(image(&task.spec)), state, requests, open, cpu, memory, disk]
+        .map(|cell| {
+            if task.status.state == "running" {
+                cell
+            } else {
+                text("")
+            }
+        });
+        [
+            name,
+            text(node),
+            text(image(&task.spec)),
+            state,
+            requests,
+            open,
+            cpu,
+            memory,
+            disk,
+        ]
     };
     Ok(html! {
         div { @for skew in &map.skews { p.notice.degraded { "This service has " (skew.message) "." } } }
@@ -144,11 +199,22 @@ pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> 
     let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
     let row = |kind: &str, name: &str, requests: &EdgeRequests| {
         let [p50, p99, outcomes] = request_cells(Some(requests)).map(text);
-        [html! { (name) " " span.detail { (kind) } }, text(requests.total), p50, p99, outcomes]
+        [
+            html! { (name) " " span.detail { (kind) } },
+            text(requests.total),
+            p50,
+            p99,
+            outcomes,
+        ]
     };
-    let tasks =
-        map.tasks.iter().filter_map(|it| Some(row("task", short_task_name(&it.task), it.outcomes.as_ref()?)));
-    let methods = map.methods.iter().map(|it| row("method", &it.method, &it.outcomes));
+    let tasks = map
+        .tasks
+        .iter()
+        .filter_map(|it| Some(row("task", short_task_name(&it.task), it.outcomes.as_ref()?)));
+    let methods = map
+        .methods
+        .iter()
+        .map(|it| row("method", &it.method, &it.outcomes));
     let rows: Vec<_> = tasks.take(ROWS_MAX).chain(methods).collect();
     Ok(html! {
         @if rows.is_empty() { (empty("No request has used a route or a port with --protocol in this period.")) }
@@ -176,18 +242,34 @@ pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String>
     let mut rows = Vec::new();
     for vip in &service.endpoint.virtual_ips {
         let address = without_prefix(&vip.addr);
-        let attached =
-            tasks.iter().flat_map(|task| task.networks_attachments.iter().map(move |it| (task, it)));
-        let attached: Vec<_> = attached.filter(|(_, it)| it.network.id == vip.network_id).collect();
-        let Some(network) = attached.first().map(|(_, it)| &it.network.spec).filter(|it| !it.ingress) else {
+        let attached = tasks
+            .iter()
+            .flat_map(|task| task.networks_attachments.iter().map(move |it| (task, it)));
+        let attached: Vec<_> = attached
+            .filter(|(_, it)| it.network.id == vip.network_id)
+            .collect();
+        let Some(network) = attached
+            .first()
+            .map(|(_, it)| &it.network.spec)
+            .filter(|it| !it.ingress)
+        else {
             continue;
         };
-        let running = attached.iter().filter(|(task, _)| task.is_live() && task.status.state == "running");
+        let running = attached
+            .iter()
+            .filter(|(task, _)| task.is_live() && task.status.state == "running");
         let running = running.filter_map(|(task, it)| {
-            Some((without_prefix(it.addresses.first()?), short_task_name(&task.name).to_owned()))
+            Some((
+                without_prefix(it.addresses.first()?),
+                short_task_name(&task.name).to_owned(),
+            ))
         });
         let known = own().find(|known| known.address == address && known.network == network.name);
-        rows.push((address, network.name.clone(), known.map_or_else(|| running.collect(), backends)));
+        rows.push((
+            address,
+            network.name.clone(),
+            known.map_or_else(|| running.collect(), backends),
+        ));
     }
     let published = own().filter(|vip| vip.published_port != 0);
     rows.extend(published.map(|vip| (vip.frontend(), "published".to_owned(), backends(vip))));
@@ -215,8 +297,12 @@ pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         decoder.push(chunk);
         while let Ok(Some((kind, frame))) = decoder.next_frame() {
             let frame = String::from_utf8_lossy(&frame);
-            let [time, details, message] =
-                frame.trim_end().splitn(3, ' ').chain([""; 3]).take(3).collect::<Vec<_>>()[..]
+            let [time, details, message] = frame
+                .trim_end()
+                .splitn(3, ' ')
+                .chain([""; 3])
+                .take(3)
+                .collect::<Vec<_>>()[..]
             else {
                 continue;
             };
@@ -250,18 +336,28 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             html! { section.card { (empty("This edge has had no traffic in the selected period.")) } },
         );
     };
-    let (traffic, Summary { rate, success, p50, p99, throughput, problems, .. }) =
-        (&edge.traffic, Summary::of(edge));
+    let (
+        traffic,
+        Summary {
+            rate,
+            success,
+            p50,
+            p99,
+            throughput,
+            problems,
+            ..
+        },
+    ) = (&edge.traffic, Summary::of(edge));
     Ok(html! {
         div { @if !problems.is_empty() { p.notice.(Health::of(traffic).name()) { strong { "Failures in this period: " } (problems) } } }
         dl.tiles {
-            @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
+            @for (caption, text) in [("Rate", Some(rate)), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &optional(text))) }
         }
         div { @if summary::has_only_status_codes(edge) { p.empty { (summary::STATUS_CODES_NOTE) } } }
         dl.tiles.facts {
             (tile("Responses", &optional(traffic.requests.as_ref().map(outcomes))))
             (tile("Open connections", &text(traffic.open)))
-            (tile("Throughput", &value(&throughput)))
+            (tile("Throughput", &text(throughput)))
             (tile("TCP handshake", &optional(traffic.handshake.map(duration))))
             (tile("Retransmissions", &optional(traffic.retransmitted)))
         }
@@ -284,9 +380,10 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
     let host = edge.target.name.split(',').next().unwrap_or_default();
     let (source, port) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
         // Port 0 marks a failed DNS query. The port does not affect that failure, so use 443 as a placeholder.
-        ("service", "service" | "external") => {
-            (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
-        }
+        ("service", "service" | "external") => (
+            edge.caller.name.as_str(),
+            if edge.port == 0 { 443 } else { edge.port.into() },
+        ),
         ("route", "service") if !edge.caller.name.starts_with('*') => {
             let (name, spec) = (&edge.caller.name, find_service(daemon, host).await?.spec);
             let routing = spec.routing();
@@ -300,23 +397,36 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
             let port = ports
                 .iter()
                 .find(|it| it.target_port == u32::from(edge.port) && it.protocol == edge.protocol);
-            (EXAMPLE_CLIENT, port.ok_or("The service no longer publishes this port.")?.published_port)
+            (
+                EXAMPLE_CLIENT,
+                port.ok_or("The service no longer publishes this port.")?
+                    .published_port,
+            )
         }
         _ => return Ok(None),
     };
     Ok(Some((
         source.to_owned(),
-        format!("{}{}", host_port(host, port), if edge.protocol == "udp" { "/udp" } else { "" }),
+        format!(
+            "{}{}",
+            host_port(host, port),
+            if edge.protocol == "udp" { "/udp" } else { "" }
+        ),
     )))
 }
 
 /// Renders the result of `meshctl explain` for an edge.
 pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let Some((source, target)) = explain_arguments(daemon, &query.edge()).await? else {
-        return Ok(empty("This connection cannot be checked, because its source or target has no name."));
+        return Ok(empty(
+            "This connection cannot be checked, because its source or target has no name.",
+        ));
     };
-    let path =
-        format!("/mesh/v1/explain?source={}&target={}", percent_encode(&source), percent_encode(&target));
+    let path = format!(
+        "/mesh/v1/explain?source={}&target={}",
+        percent_encode(&source),
+        percent_encode(&target)
+    );
     let checks: Vec<ConnectionCheck> = daemon.get(&path).await?;
     Ok(html! {
         ul.checks { @for ConnectionCheck { check, status, detail, fix } in &checks {
@@ -338,8 +448,11 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 /// Renders the state, version and resource usage of each node.
 pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
     let running = format!("/tasks?{}", filters(&[("desired-state", "running")]));
-    let (mut nodes, tasks, problems): (Vec<Node>, Vec<Task>, _) =
-        tokio::try_join!(daemon.get("/nodes"), daemon.get(&running), problems::fetch(daemon))?;
+    let (mut nodes, tasks, problems): (Vec<Node>, Vec<Task>, _) = tokio::try_join!(
+        daemon.get("/nodes"),
+        daemon.get(&running),
+        problems::fetch(daemon)
+    )?;
     let usage: ClusterUsage = daemon.get("/mesh/v1/usage").await.unwrap_or_default();
     nodes.sort_by_key(|node| (node.description.hostname.len(), node.description.hostname.clone()));
     let row = |node: &Node| {
@@ -351,12 +464,16 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
             _ => node.spec.role.clone(),
         };
         let subject = SubjectKind::Node.named(&node.description.hostname);
-        let state =
-            badge(problems::health(&problems, &subject, node.status.state == "ready"), &node.status.state);
+        let state = badge(
+            problems::health(&problems, &subject, node.status.state == "ready"),
+            &node.status.state,
+        );
         let used = usage.nodes.iter().find(|it| it.node == node.description.hostname);
         let count = tasks.iter().filter(|task| task.node_id == node.id).count();
-        let (name, version) =
-            (html! { strong { (node.description.hostname) } }, &node.description.engine.engine_version);
+        let (name, version) = (
+            html! { strong { (node.description.hostname) } },
+            &node.description.engine.engine_version,
+        );
         [
             name,
             state,
@@ -370,8 +487,18 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
             meter(used.map(|it| it.disk), true),
         ]
     };
-    let headings =
-        ["Node", "State", "Role", "Availability", "Address", "Version", "Tasks", "CPU", "Memory", "Disk"];
+    let headings = [
+        "Node",
+        "State",
+        "Role",
+        "Availability",
+        "Address",
+        "Version",
+        "Tasks",
+        "CPU",
+        "Memory",
+        "Disk",
+    ];
     Ok(table(headings, nodes.iter().map(row)))
 }
 
@@ -383,8 +510,10 @@ fn path_table(nodes: &[NodePaths]) -> Markup {
         PathRoute::Unreachable => Health::Failing,
         PathRoute::Unknown => Health::Unknown,
     };
-    let mut paths: Vec<_> =
-        nodes.iter().flat_map(|it| it.paths.iter().map(|path| (&it.hostname, path))).collect();
+    let mut paths: Vec<_> = nodes
+        .iter()
+        .flat_map(|it| it.paths.iter().map(|path| (&it.hostname, path)))
+        .collect();
     paths.sort_by_key(|(_, path)| health(path) == Health::Good);
     let row = |(node, path): (&String, &PeerPath)| {
         [
@@ -395,7 +524,10 @@ fn path_table(nodes: &[NodePaths]) -> Markup {
             text(path.encrypted_text()),
         ]
     };
-    table(["Nodes", "Path", "Round trip", "MTU", "Encrypted"], paths.into_iter().map(row))
+    table(
+        ["Nodes", "Path", "Round trip", "MTU", "Encrypted"],
+        paths.into_iter().map(row),
+    )
 }
 
 /// Renders the paths and the findings of `meshctl doctor`.

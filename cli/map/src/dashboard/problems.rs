@@ -18,7 +18,10 @@ pub async fn fetch(daemon: &Daemon) -> Result<Vec<Problem>, String> {
         Ok(status) => Ok(status.problems),
         Err(error) => {
             let local = daemon.get::<Status>("/mesh/v1/status").await.ok();
-            local.filter(|it| it.cluster.is_some()).map(|it| it.problems).ok_or(error)
+            local
+                .filter(|it| it.cluster.is_some())
+                .map(|it| it.problems)
+                .ok_or(error)
         }
     }
 }
@@ -39,7 +42,14 @@ pub fn health(problems: &[Problem], subject: &Subject, is_ready: bool) -> Health
 /// Returns the colour of `service`, and a short description of its tasks such as `2/3 running`.
 pub fn of_service(problems: &[Problem], service: &Service) -> (Health, String) {
     let (is_ready, count) = replicas(service);
-    (health(problems, &SubjectKind::Service.named(&service.spec.name), is_ready), count)
+    (
+        health(
+            problems,
+            &SubjectKind::Service.named(&service.spec.name),
+            is_ready,
+        ),
+        count,
+    )
 }
 
 /// Renders `subject` as a link to its page. `edges` are those of the service map.
@@ -48,7 +58,7 @@ fn link(subject: &Subject, edges: &[MapEdge]) -> Markup {
     let target = match subject.kind {
         SubjectKind::Service => Some(service_link(&subject.name)),
         SubjectKind::Node => Some("nodes".to_owned()),
-        SubjectKind::Volume | SubjectKind::Certificate => Some("resources".to_owned()),
+        SubjectKind::Volume | SubjectKind::Certificate | SubjectKind::Network => Some("resources".to_owned()),
         SubjectKind::Edge => edges.iter().find(is_it).map(edge_link),
         SubjectKind::Route | SubjectKind::Cluster => None,
     };
@@ -87,8 +97,11 @@ pub fn list(problems: &[&Problem], edges: &[MapEdge]) -> Markup {
 /// Renders a card with `problems`, or nothing if there are none.
 pub fn card<'a>(problems: impl IntoIterator<Item = &'a Problem>, edges: &[MapEdge]) -> Markup {
     let problems = Vec::from_iter(problems);
-    let title =
-        if problems.iter().all(|it| it.severity == Severity::Advice) { "Advice" } else { "Needs attention" };
+    let title = if problems.iter().all(|it| it.severity == Severity::Advice) {
+        "Advice"
+    } else {
+        "Needs attention"
+    };
     html! { @if !problems.is_empty() { section.card.problems { h2 { (title) } (list(&problems, edges)) } } }
 }
 
@@ -103,11 +116,16 @@ mod tests {
     fn running_service_takes_colour_of_its_problem() {
         let mut service = Service::default();
         service.spec.name = "web".to_owned();
-        service.service_status =
-            Some(ServiceStatus { running_tasks: 2, desired_tasks: 2, completed_tasks: 0 });
+        service.service_status = Some(ServiceStatus {
+            running_tasks: 2,
+            desired_tasks: 2,
+            completed_tasks: 0,
+        });
         let failing = Problem::new(ProblemKind::RequestsFailing, Severity::Critical, "", "");
-        let cause =
-            Problem { consequences: vec![failing.clone().of(SubjectKind::Service.named("web"))], ..failing };
+        let cause = Problem {
+            consequences: vec![failing.clone().of(SubjectKind::Service.named("web"))],
+            ..failing
+        };
         assert_eq!(
             [of_service(&[], &service).0, of_service(&[cause], &service).0],
             [Health::Good, Health::Failing]

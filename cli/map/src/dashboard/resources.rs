@@ -20,10 +20,15 @@ const REVISIONS_MAX: usize = 5;
 /// Renders the latest revisions of each stack, the newest first.
 pub async fn revisions(daemon: &Daemon) -> Result<Markup, String> {
     let services: Vec<Service> = daemon.get("/services").await?;
-    let stacks: BTreeSet<_> = services.iter().filter_map(|it| it.spec.labels.get(NAMESPACE_LABEL)).collect();
+    let stacks: BTreeSet<_> = services
+        .iter()
+        .filter_map(|it| it.spec.labels.get(NAMESPACE_LABEL))
+        .collect();
     let mut rows = Vec::new();
     for stack in stacks {
-        let status: StackStatus = daemon.get(&format!("/mesh/v1/stacks/{}", percent_encode(stack))).await?;
+        let status: StackStatus = daemon
+            .get(&format!("/mesh/v1/stacks/{}", percent_encode(stack)))
+            .await?;
         let row = |(age_rank, revision): (usize, &StackRevision)| {
             let notes = html! {
                 @if age_rank == 0 { (badge(Health::Unknown, "current")) " " }
@@ -32,9 +37,23 @@ pub async fn revisions(daemon: &Daemon) -> Result<Markup, String> {
             };
             let images = html! { @for image in &revision.images { div { (image.split('@').next().unwrap_or_default()) } } };
             let name = html! { strong { (stack) " " (revision.number) } };
-            [name, age(&revision.created_at), text(format!("{:.12}", revision.commit)), notes, images]
+            [
+                name,
+                age(&revision.created_at),
+                text(format!("{:.12}", revision.commit)),
+                notes,
+                images,
+            ]
         };
-        rows.extend(status.revisions.iter().rev().take(REVISIONS_MAX).enumerate().map(row));
+        rows.extend(
+            status
+                .revisions
+                .iter()
+                .rev()
+                .take(REVISIONS_MAX)
+                .enumerate()
+                .map(row),
+        );
     }
     Ok(if rows.is_empty() {
         empty("No stack has been deployed with meshctl.")
@@ -48,7 +67,11 @@ pub async fn volumes(daemon: &Daemon) -> Result<Markup, String> {
     let (listed, problems): (ClusterVolumes, _) =
         tokio::try_join!(daemon.get("/mesh/v1/volumes"), problems::fetch(daemon))?;
     let row = |volume: &ClusterVolume| {
-        let health = health(&problems, &SubjectKind::Volume.named(&volume.name), volume.status == "current");
+        let health = health(
+            &problems,
+            &SubjectKind::Volume.named(&volume.name),
+            volume.status == "current",
+        );
         let status = html! { @if !volume.status.is_empty() { (badge(health, &volume.status)) } };
         [
             html! { strong { (volume.name) } },

@@ -14,8 +14,12 @@ use percent_encoding::percent_decode_str;
 use crate::summary::{Health, NOT_MEASURED, Summary, number, percent};
 
 /// The periods that the user can select, as seconds and as text. The first is the default.
-pub const PERIODS: [(u32, &str); 4] =
-    [(60, "Last minute"), (300, "Last 5 minutes"), (900, "Last 15 minutes"), (3600, "Last hour")];
+pub const PERIODS: [(u32, &str); 4] = [
+    (60, "Last minute"),
+    (300, "Last 5 minutes"),
+    (900, "Last 15 minutes"),
+    (3600, "Last hour"),
+];
 
 /// The query parameters of a request.
 pub struct Query(BTreeMap<String, String>);
@@ -25,7 +29,12 @@ impl Query {
         let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
         Self(
             pairs
-                .map(|(name, value)| (name.to_owned(), percent_decode_str(value).decode_utf8_lossy().into()))
+                .map(|(name, value)| {
+                    (
+                        name.to_owned(),
+                        percent_decode_str(value).decode_utf8_lossy().into(),
+                    )
+                })
                 .collect(),
         )
     }
@@ -37,7 +46,11 @@ impl Query {
 
     /// Returns the length of the selected time period in seconds.
     pub fn period(&self) -> u32 {
-        PERIODS.iter().find(|(seconds, _)| self.get("since").parse() == Ok(*seconds)).unwrap_or(&PERIODS[0]).0
+        PERIODS
+            .iter()
+            .find(|(seconds, _)| self.get("since").parse() == Ok(*seconds))
+            .unwrap_or(&PERIODS[0])
+            .0
     }
 
     /// Returns the API path for requesting the service map of the selected time period.
@@ -59,10 +72,23 @@ impl Query {
     pub fn edge(&self) -> MapEdge {
         let party = |end: &str| {
             let (kind, name) = self.get(end).split_once(':').unwrap_or_default();
-            MapParty { kind: kind.to_owned(), name: name.to_owned(), stack: String::new() }
+            MapParty {
+                kind: kind.to_owned(),
+                name: name.to_owned(),
+                stack: String::new(),
+            }
         };
-        let (port, protocol) = (self.get("port").parse().unwrap_or(0), self.get("protocol").to_owned());
-        MapEdge { caller: party("from"), target: party("to"), port, protocol, ..MapEdge::default() }
+        let (port, protocol) = (
+            self.get("port").parse().unwrap_or(0),
+            self.get("protocol").to_owned(),
+        );
+        MapEdge {
+            caller: party("from"),
+            target: party("to"),
+            port,
+            protocol,
+            ..MapEdge::default()
+        }
     }
 }
 
@@ -70,7 +96,11 @@ impl Query {
 pub fn edge_query(edge: &MapEdge) -> String {
     let [from, to] =
         [&edge.caller, &edge.target].map(|party| percent_encode(&format!("{}:{}", party.kind, party.name)));
-    format!("from={from}&to={to}&port={}&protocol={}", edge.port, percent_encode(&edge.protocol))
+    format!(
+        "from={from}&to={to}&port={}&protocol={}",
+        edge.port,
+        percent_encode(&edge.protocol)
+    )
 }
 
 pub fn edge_link(edge: &MapEdge) -> String {
@@ -89,8 +119,9 @@ pub fn party(party: &MapParty) -> Markup {
 /// Returns whether all tasks of `service` run or have completed, and a short description such as `2/3 running`.
 pub fn replicas(service: &Service) -> (bool, String) {
     let status = service.service_status.as_ref();
-    let (running, desired, completed) =
-        status.map_or((0, 0, 0), |it| (it.running_tasks, it.desired_tasks, it.completed_tasks));
+    let (running, desired, completed) = status.map_or((0, 0, 0), |it| {
+        (it.running_tasks, it.desired_tasks, it.completed_tasks)
+    });
     if let Some(schedule) = &service.schedule_status {
         let text = match &schedule.last_run {
             _ if schedule.running => "job running",
@@ -101,18 +132,31 @@ pub fn replicas(service: &Service) -> (bool, String) {
         return (false, text.to_owned());
     }
     if service.job_status.is_some() {
-        let job = service.spec.mode.as_ref().and_then(|mode| mode.replicated_job.as_ref());
-        let total = job.map_or((completed + desired).max(1), |job| job.total_completions.unwrap_or(1));
+        let job = service
+            .spec
+            .mode
+            .as_ref()
+            .and_then(|mode| mode.replicated_job.as_ref());
+        let total = job.map_or((completed + desired).max(1), |job| {
+            job.total_completions.unwrap_or(1)
+        });
         let is_complete = completed >= total;
         return (
             is_complete,
-            if is_complete { "job complete".to_owned() } else { format!("{completed}/{total} complete") },
+            if is_complete {
+                "job complete".to_owned()
+            } else {
+                format!("{completed}/{total} complete")
+            },
         );
     }
     if completed > 0 && running + completed >= desired {
         return (true, format!("{completed}/{desired} complete"));
     }
-    (desired > 0 && running >= desired, format!("{running}/{desired} running"))
+    (
+        desired > 0 && running >= desired,
+        format!("{running}/{desired} running"),
+    )
 }
 
 /// Names the state of the service's update or rollback. Returns `None` unless one is in progress or paused.
@@ -132,14 +176,14 @@ pub fn badge(health: Health, text: &str) -> Markup {
     html! { span.badge.(health.name()) { (text) } }
 }
 
-/// Renders a metric's value. The placeholder `NOT_MEASURED` is greyed out.
-pub fn value(text: &str) -> Markup {
-    html! { @if text == NOT_MEASURED { span.unmeasured { (text) } } @else { (text) } }
+/// Renders the placeholder for a metric that has not been measured.
+pub fn unmeasured() -> Markup {
+    html! { span.unmeasured { (NOT_MEASURED) } }
 }
 
 /// Renders a metric that may not have been measured.
 pub fn optional(metric: Option<impl ToString>) -> Markup {
-    value(&metric.map_or_else(|| NOT_MEASURED.to_owned(), |metric| metric.to_string()))
+    metric.map_or_else(unmeasured, |metric| text(metric.to_string()))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
@@ -151,7 +195,7 @@ pub fn bytes(count: u64) -> String {
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
 pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Markup {
     let Some(Utilization { used, capacity }) = usage.filter(|it| it.capacity != 0) else {
-        return value(NOT_MEASURED);
+        return unmeasured();
     };
     let share = used as f64 / capacity as f64;
     html! { span.usage {
@@ -162,7 +206,9 @@ pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Markup {
 
 /// Renders an RFC 3339 time as its age.
 pub fn age(time: &str) -> Markup {
-    let seconds = time.parse().map(|then| Timestamp::now().duration_since(then).as_secs());
+    let seconds = time
+        .parse()
+        .map(|then| Timestamp::now().duration_since(then).as_secs());
     html! { @if let Ok(seconds) = seconds { time.detail datetime=(time) title=(time) { (human_duration(seconds).to_lowercase()) " ago" } } }
 }
 
@@ -202,22 +248,32 @@ pub fn text(text: impl maud::Render) -> Markup {
 /// Renders an HTML table with one row per service map edge.
 pub fn edge_table(edges: &[&MapEdge]) -> Markup {
     let row = |edge: &MapEdge| {
-        let Summary { port, rate, success, p50, p99, problems, .. } = Summary::of(edge);
+        let Summary {
+            port,
+            rate,
+            success,
+            p50,
+            p99,
+            problems,
+            ..
+        } = Summary::of(edge);
         let name = html! { a href=(edge_link(edge)) { (edge.caller.name) " → " (edge.target.name) } };
         let problems = html! { @if !problems.is_empty() { (badge(Health::of(&edge.traffic), &problems)) } };
         [
             name,
             text(port),
             text(rate),
-            value(&success),
-            value(&p50),
-            value(&p99),
+            optional(success),
+            optional(p50),
+            optional(p99),
             text(edge.traffic.open),
             problems,
         ]
     };
     table(
-        ["Edge", "Port", "Rate", "Success", "p50", "p99", "Open", "Problems"],
+        [
+            "Edge", "Port", "Rate", "Success", "p50", "p99", "Open", "Problems",
+        ],
         edges.iter().copied().map(row),
     )
 }

@@ -1,8 +1,8 @@
 //! Collects the location and the credentials of a repository. They are never arguments, which other users can see.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::io::{self, IsTerminal};
-use std::{env, fs};
 
 use clap::Args;
 use mesh_api::backup::settings::{CA_CERTIFICATES, Passing, Refused};
@@ -38,14 +38,28 @@ pub struct RepositoryFlags {
 }
 
 fn read_file(path: &str) -> Result<String, CliError> {
-    fs::read_to_string(path).map_err(|source| CliError::File { path: path.to_owned(), source })
+    mesh_text::read_file(path).map_err(|source| CliError::File {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+fn read_password(path: &str) -> Result<String, CliError> {
+    let text = mesh_text::intact(read_file(path)?).map_err(|source| CliError::File {
+        path: path.to_owned(),
+        source,
+    })?;
+    Ok(text.trim().to_owned())
 }
 
 /// Parses the lines `NAME=value` of a file that a shell can also read. A password must mean the same to both, or plain
 /// restic could not open the repository. Returns the number of the first line that is invalid.
 fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, usize> {
-    let lines =
-        text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .zip(1..)
+        .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     let parse = |line: &str| {
         let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
         let quoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
@@ -54,7 +68,8 @@ fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, usize> {
             (_, Some(value)) => (value, "\"$`\\"),
             _ => (value, "'\"$`\\ \t;&|<>()"),
         };
-        (!value.contains(|it| special.contains(it))).then(|| (name.to_owned(), value.to_owned()))
+        (!value.contains(|it| special.contains(it)) && !mesh_text::is_damaged(line))
+            .then(|| (name.to_owned(), value.to_owned()))
     };
     lines.map(|(line, number)| parse(line).ok_or(number)).collect()
 }
@@ -103,7 +118,7 @@ impl RepositoryFlags {
         let usage = |text: String| Err(CliError::Usage(text));
         let mut variables = match &self.env_file {
             Some(path) => parse_variables(&read_file(path)?).map_err(|line| {
-                CliError::Usage(format!("{path}, line {line}: expected NAME=value; put a value with special characters in single quotes"))
+                CliError::Usage(format!("{path}, line {line}: expected NAME=value in UTF-8; put a value with special characters in single quotes"))
             })?,
             None => env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect(),
         };
@@ -113,9 +128,14 @@ impl RepositoryFlags {
             ));
         }
         let Some(location) = location.or(variables.remove(REPOSITORY)) else {
-            return usage(format!("specify the repository as an argument, or as {REPOSITORY} in --env-file"));
+            return usage(format!(
+                "specify the repository as an argument, or as {REPOSITORY} in --env-file"
+            ));
         };
-        let mut access = RepositoryAccess { location, ..RepositoryAccess::default() };
+        let mut access = RepositoryAccess {
+            location,
+            ..RepositoryAccess::default()
+        };
         let password = variables.remove(PASSWORD);
         for (name, value) in variables {
             match (access.passing(&name), &self.env_file) {
@@ -137,7 +157,7 @@ impl RepositoryFlags {
             return usage("SFTP needs a private key; add --ssh-key FILE".to_owned());
         }
         access.password = match (&self.password_file, password) {
-            (Some(path), _) => read_file(path)?.trim().to_owned(),
+            (Some(path), _) => read_password(path)?,
             (None, Some(password)) => password,
             (None, None) => prompt(repeats, output)?,
         };
@@ -155,13 +175,17 @@ fn prompt(repeats: bool, output: &mut Output) -> Result<String, CliError> {
         && io::stdin().is_terminal()
         && read_secret("Repeat the password: ", output)? != password
     {
-        return Err(CliError::Failed("the passwords do not match; nothing was changed".to_owned()));
+        return Err(CliError::Failed(
+            "the passwords do not match; nothing was changed".to_owned(),
+        ));
     }
     Ok(password)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -173,7 +197,13 @@ mod tests {
             path.display().to_string()
         });
         let mut access = RepositoryAccess::default();
-        add_variable(&mut access, CA_CERTIFICATES.to_owned(), paths.join(","), Passing::File).unwrap();
+        add_variable(
+            &mut access,
+            CA_CERTIFICATES.to_owned(),
+            paths.join(","),
+            Passing::File,
+        )
+        .unwrap();
         assert_eq!(access.files[CA_CERTIFICATES], "root\nother");
         assert!(access.variables.is_empty());
     }
@@ -183,7 +213,11 @@ mod tests {
         let parsed = parse_variables("# comment\nexport A='x $y'\n\nB=\"a b\"\nC=k/+=\n").unwrap();
         assert_eq!(parsed.values().collect::<Vec<_>>(), ["x $y", "a b", "k/+="]);
         for ambiguous in ["A=a$b", "A=\"a$b\"", "A=a b", "A", "A='a"] {
-            assert_eq!(parse_variables(&format!("B=1\n{ambiguous}")), Err(2), "{ambiguous}");
+            assert_eq!(
+                parse_variables(&format!("B=1\n{ambiguous}")),
+                Err(2),
+                "{ambiguous}"
+            );
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct LsArgs {
     /// List the backups of this cluster, if several share the repository
     #[arg(long, value_name = "ID")]
     cluster_id: Option<String>,
-    /// List only the backups that contain this volume
+    /// List only the backups that contain this volume or directory
     #[arg(long, value_name = "NAME")]
     volume: Option<String>,
     /// Format output as 'table', 'table TEMPLATE' or 'json', or using a Go template, such as '{{.ID}}'
@@ -60,7 +60,10 @@ pub async fn snapshots(
     };
     let ids: BTreeSet<_> = all.iter().map(|it| it.cluster_id.clone()).collect();
     let describe = |id: &String| {
-        let last = all.iter().rfind(|it| it.cluster_id == *id).map_or("", |it| &it.time);
+        let last = all
+            .iter()
+            .rfind(|it| it.cluster_id == *id)
+            .map_or("", |it| &it.time);
         format!("{} (last backup {})", printable(id), ago(last, Timestamp::now()))
     };
     let clusters = ids.iter().map(describe).collect::<Vec<_>>().join(", ");
@@ -80,48 +83,97 @@ pub async fn snapshots(
     Ok(all)
 }
 
-/// Returns whether `snapshot` holds the volume `name`, or one node's copy of it. `NAME@HOSTNAME` matches the copies of all
-/// nodes that have had this hostname.
+/// Returns whether `snapshot` holds the volume or directory `name`, or one node's copy of it. `NAME@HOSTNAME` matches the
+/// copies of all nodes that have had this hostname.
 pub fn has_volume(snapshot: &BackupSnapshot, name: &str) -> bool {
-    let rest = snapshot.name.strip_prefix(name);
-    snapshot.kind == "volume" && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
+    let rest = snapshot.name.strip_prefix(name.trim_end_matches('/'));
+    has_data(snapshot) && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
+}
+
+fn has_data(snapshot: &BackupSnapshot) -> bool {
+    matches!(snapshot.kind.as_str(), "volume" | "directory")
 }
 
 /// Lists the backups, newest first.
 pub async fn run(args: LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let is_foreign = args.repository.is_some() || args.access != RepositoryFlags::default();
-    let access = is_foreign.then(|| args.access.read(args.repository, false, output)).transpose()?;
-    let status = if is_foreign { None } else { Some(status(client).await?) };
+    let access = is_foreign
+        .then(|| args.access.read(args.repository, false, output))
+        .transpose()?;
+    let status = if is_foreign {
+        None
+    } else {
+        Some(status(client).await?)
+    };
     if let Some(status) = status.as_ref().filter(|_| args.format.is_none()) {
-        output.line(&format!("{}{}\n", describe_settings(status), describe_runs(status)))?;
+        output.line(&format!(
+            "{}{}\n",
+            describe_settings(status),
+            describe_runs(status)
+        ))?;
     }
     let all = snapshots(access.as_ref(), args.cluster_id.as_deref(), client, output).await?;
     let running = status.and_then(|it| it.running).map(|it| it.started_at);
     let mut runs: Vec<_> = all.chunk_by(|one, other| one.time == other.time).rev().collect();
-    runs.retain(|run| args.volume.as_ref().is_none_or(|name| run.iter().any(|it| has_volume(it, name))));
+    runs.retain(|run| {
+        args.volume
+            .as_ref()
+            .is_none_or(|name| run.iter().any(|it| has_volume(it, name)))
+    });
     let row = |run: &[BackupSnapshot]| {
         let (time, of_kind) = (&run[0].time, |kind| run.iter().filter(move |it| it.kind == kind));
         let state = match run.iter().any(|it| it.ends_complete_run) {
+            _ if run[0].is_in_future => "future",
             true => "complete",
             false if running.as_ref() == Some(time) => "running",
             false => "partial",
         };
-        let volumes = of_kind("volume").map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+        let volumes = run
+            .iter()
+            .filter(|it| has_data(it))
+            .map(|it| it.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", ");
         let images = of_kind("image").count().to_string();
-        Row::new(FIELDS, [backup_id(time), since(time, Timestamp::now()), state.to_owned(), images, volumes])
+        Row::new(
+            FIELDS,
+            [
+                backup_id(time),
+                since(time, Timestamp::now()),
+                state.to_owned(),
+                images,
+                volumes,
+            ],
+        )
     };
-    Listing { fields: FIELDS, columns: COLUMNS, rows: runs.into_iter().map(row).collect() }
-        .show(&ListArgs { format: args.format, ..ListArgs::default() }, output)
+    Listing {
+        fields: FIELDS,
+        columns: COLUMNS,
+        rows: runs.into_iter().map(row).collect(),
+    }
+    .show(
+        &ListArgs {
+            format: args.format,
+            ..ListArgs::default()
+        },
+        output,
+    )
 }
 
 /// Returns a line for the run in progress, and for each error of the last run.
 fn describe_runs(status: &BackupStatus) -> String {
-    let running =
-        status.running.iter().map(|run| format!("\nBackup {} is running.", backup_id(&run.started_at)));
+    let running = status
+        .running
+        .iter()
+        .map(|run| format!("\nBackup {} is running.", backup_id(&run.started_at)));
     let failed = status.last_run.iter().flat_map(|run| {
-        run.errors
-            .iter()
-            .map(|error| format!("\nBackup {} has failed: {}", backup_id(&run.started_at), printable(error)))
+        run.errors.iter().map(|error| {
+            format!(
+                "\nBackup {} has failed: {}",
+                backup_id(&run.started_at),
+                printable(error)
+            )
+        })
     });
     running.chain(failed).collect()
 }

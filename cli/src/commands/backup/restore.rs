@@ -1,7 +1,8 @@
 //! The `meshctl backup restore` command.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jiff::Timestamp;
@@ -16,24 +17,31 @@ use super::ls::{has_volume, snapshots};
 use super::{BACKUPS, backup_id, wait_for};
 use crate::client::Client;
 use crate::commands::swarm::backup::{RestoredNodeFlags, counts, explain_takeover, show_unlock_key};
-use crate::commands::volume::transfer::report_restore;
+use crate::commands::volume::transfer::{place_kind, report_restore};
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::text::{ago, printable};
 use crate::prompt::confirm;
 
 const REHEARSAL: &str = "This cluster is a rehearsal until you run `meshctl backup confirm`. Until then it contacts none of the old \
-    nodes,\nwrites no backups, runs no scheduled jobs, orders no certificates and sends no notifications.";
+    nodes,\nwrites no backups, runs no scheduled jobs, orders no certificates and sends no notifications.\n\
+    Its tasks reach nothing outside it. To allow destinations, run `meshctl swarm update --rehearsal-egress HOST:PORT,...`.";
 
 /// Arguments of `meshctl backup restore`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  meshctl backup restore --as shop_data_check shop_data\n  \
+#[command(
+    after_help = "Examples:\n  meshctl backup restore --as shop_data_check shop_data\n  \
         meshctl backup restore --force --backup 20270104T030000Z shop_data\n  \
-        meshctl backup restore --cluster --env-file backup.env s3:https://s3.example.com/backups/shop")]
+        meshctl backup restore --force /srv/uploads\n  \
+        meshctl backup restore --cluster --env-file backup.env s3:https://s3.example.com/backups/shop"
+)]
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct RestoreArgs {
-    /// The volume, or with --cluster the repository. NAME@NODE selects one copy of a volume with node scope
-    #[arg(value_name = "VOLUME|REPOSITORY", required_unless_present = "cluster")]
+    /// The volume or the path of a directory, or with --cluster the repository. NAME@NODE selects one node's copy
+    #[arg(
+        value_name = "VOLUME|DIRECTORY|REPOSITORY",
+        required_unless_present = "cluster"
+    )]
     name: Option<String>,
     /// The backup to restore, from `meshctl backup ls` [default: the latest]
     #[arg(long, value_name = "ID")]
@@ -41,13 +49,13 @@ pub struct RestoreArgs {
     /// Restore a backup of this cluster, if several share the repository
     #[arg(long, value_name = "ID")]
     cluster_id: Option<String>,
-    /// Restore the volume under this name, and leave the original as it is
+    /// Restore the data as a volume with this name, and leave the original as it is
     #[arg(long = "as", value_name = "NAME", conflicts_with = "cluster")]
     new_name: Option<String>,
     /// The node onto which the volume is restored [default: its own node, or one that can run its services]
     #[arg(long, value_name = "NODE", conflicts_with = "cluster")]
     node: Option<String>,
-    /// Replace a volume that has data, which is kept as a stale volume
+    /// Replace a volume or directory that has data, which is kept as a stale volume
     #[arg(long, conflicts_with = "cluster")]
     force: bool,
     /// Exit without waiting for the volume's services to run again
@@ -78,16 +86,28 @@ pub async fn run(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     volume(args, client, output).await
 }
 
-/// Returns the last of `candidates`, or the one in the backup with the ID `wanted`.
+/// Returns the one of `candidates` in the backup with the ID `wanted`, or else the last one whose date is not in the future.
 fn select<'a>(
     candidates: &[&'a BackupSnapshot],
     wanted: Option<&str>,
     what: &str,
+    output: &mut Output,
 ) -> Result<&'a BackupSnapshot, CliError> {
-    let found = candidates.iter().rfind(|it| wanted.is_none_or(|id| backup_id(&it.time) == id));
+    let found = candidates
+        .iter()
+        .rfind(|it| wanted.map_or(!it.is_in_future, |id| backup_id(&it.time) == id));
+    if let Some(future) = candidates.last().filter(|it| it.is_in_future && wanted.is_none()) {
+        let id = backup_id(&future.time);
+        output.note(&format!(
+            "warning: skipping backup {id}, whose date is in the future; if this machine's clock is behind, correct it \
+             or add `--backup {id}`"
+        ));
+    }
     let place = wanted.map_or("the repository".to_owned(), |id| format!("backup {id}"));
     found.copied().ok_or_else(|| {
-        CliError::Failed(format!("{place} has no complete copy of {what}; see `meshctl backup ls`"))
+        CliError::Failed(format!(
+            "{place} has no complete copy of {what}; see `meshctl backup ls`"
+        ))
     })
 }
 
@@ -103,35 +123,79 @@ fn describe_age(what: &str, time: &str) -> String {
 /// Lets a user at a terminal decline `warning`.
 fn check_consent(warning: &str, output: &mut Output) -> Result<(), CliError> {
     let is_declined = io::stdin().is_terminal() && !confirm(warning, output)?;
-    if is_declined { Err(CliError::Failed("nothing was restored".to_owned())) } else { Ok(()) }
+    if is_declined {
+        Err(CliError::Failed("nothing was restored".to_owned()))
+    } else {
+        Ok(())
+    }
 }
 
 async fn volume(args: RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let name = args.name.unwrap_or_default();
+    let name = Path::new(&args.name.unwrap_or_default())
+        .components()
+        .collect::<PathBuf>()
+        .display()
+        .to_string();
     let all = snapshots(None, args.cluster_id.as_deref(), client, output).await?;
     let candidates: Vec<_> = all.iter().filter(|it| has_volume(it, &name)).collect();
-    let snapshot = select(&candidates, args.backup.as_deref(), &format!("volume {name}"))?;
+    let kind = place_kind(&name);
+    let snapshot = select(
+        &candidates,
+        args.backup.as_deref(),
+        &format!("{kind} {name}"),
+        output,
+    )?;
     // A node's copy is ambiguous even if the other nodes' copies are only in older backups.
-    let copies: BTreeSet<_> =
-        candidates.iter().map(|it| printable(&it.name)).filter(|it| it.contains('@')).collect();
+    let copies: BTreeMap<_, _> = candidates
+        .iter()
+        .filter(|it| it.name.contains('@'))
+        .map(|it| (&it.name, &it.time))
+        .collect();
     if snapshot.name != name && copies.len() > 1 {
-        let copies = Vec::from_iter(copies).join(", ");
+        let describe = |(name, time): (&String, &String)| {
+            format!("{} (saved {})", printable(name), ago(time, Timestamp::now()))
+        };
+        let copies = copies.into_iter().map(describe).collect::<Vec<_>>().join(", ");
         return Err(CliError::Failed(format!(
-            "volume {name} has a copy for each node; specify one of {copies}"
+            "{kind} {name} has a copy for each node; specify one of {copies}"
         )));
     }
-    output.line(&describe_age(&format!("volume {}", snapshot.name), &snapshot.time))?;
-    let target = args.new_name.as_deref().or(name.split('@').next()).unwrap_or_default();
+    output.line(&describe_age(
+        &format!("{kind} {}", snapshot.name),
+        &snapshot.time,
+    ))?;
+    let target = args
+        .new_name
+        .as_deref()
+        .or(snapshot.name.rsplitn(3, '@').last())
+        .unwrap_or_default();
     if args.force {
         check_consent(
-            &format!("The tasks that use volume {target} restart without the changes since then."),
+            &format!("The tasks that use {target} restart without the changes since then."),
             output,
         )?;
     }
+    output.line("The restore continues if you press Ctrl-C.")?;
     let [volume, id, node] =
         [target, &snapshot.id, args.node.as_deref().unwrap_or_default()].map(percent_encode);
-    let path = format!("{BACKUPS}/volumes/{volume}/restore?snapshot={id}&node={node}&force={}", args.force);
-    report_restore(target, client.http().post(&path, &Value::Null).await?, args.detach, client, output).await
+    let is_in_place = kind == "directory" && args.new_name.is_none();
+    let object = if is_in_place {
+        "directories".to_owned()
+    } else {
+        format!("volumes/{volume}")
+    };
+    let path = format!(
+        "{BACKUPS}/{object}/restore?snapshot={id}&node={node}&force={}",
+        args.force
+    );
+    report_restore(
+        target,
+        client.http().post(&path, &Value::Null).await?,
+        args.detach,
+        client,
+        output,
+    )
+    .await
 }
 
 async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -143,12 +207,12 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     let repository = args.access.read(args.name, false, output)?;
     let all = snapshots(Some(&repository), args.cluster_id.as_deref(), client, output).await?;
     let candidates: Vec<_> = all.iter().filter(|it| it.kind == "state").collect();
-    let state = select(&candidates, args.backup.as_deref(), "the cluster's state")?;
+    let state = select(&candidates, args.backup.as_deref(), "the cluster's state", output)?;
     output.line(&describe_age("the cluster", &state.time))?;
     let warning = if args.keep_nodes {
         "This takes over the surviving nodes, and reverts their services to that time. It is not a rehearsal."
     } else {
-        "The services start with their real credentials, so they can send mail, charge cards or write to external databases."
+        "The services start with their real credentials, but reach nothing outside the cluster until you confirm the restore."
     };
     output.note(&format!("warning: {warning}"));
     check_consent("", output)?;
@@ -159,8 +223,14 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
         keep_nodes: args.keep_nodes,
         node: args.manager.into(),
     };
-    let ClusterRestored { cluster, mut pending, omitted } =
-        client.http().post(&format!("{BACKUPS}/restore"), &request).await?;
+    let ClusterRestored {
+        cluster,
+        mut pending,
+        omitted,
+    } = client
+        .http()
+        .post(&format!("{BACKUPS}/restore"), &request)
+        .await?;
     if args.keep_nodes {
         explain_takeover(&cluster, client, output).await?;
     } else {
@@ -174,7 +244,8 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     }
     for name in &omitted {
         output.note(&format!(
-            "warning: volume {} is not restored; see `meshctl backup ls` and `meshctl status`",
+            "warning: {} {} is not restored; see `meshctl backup ls` and `meshctl status`",
+            place_kind(name),
             printable(name)
         ));
     }
@@ -185,8 +256,11 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     if status.pending.is_empty() {
         return Ok(());
     }
-    let obstacles: Vec<_> =
-        status.pending.iter().map(|it| printable(&format!("{}: {}", it.item, it.obstacle))).collect();
+    let obstacles: Vec<_> = status
+        .pending
+        .iter()
+        .map(|it| printable(&format!("{}: {}", it.item, it.obstacle)))
+        .collect();
     let effect = if status.is_holding_node {
         "Until a failed item is restored or `meshctl backup confirm --force` gives it up, this node stays paused."
     } else {

@@ -54,9 +54,21 @@ pub async fn run(args: &CpArgs, client: &Client, output: &mut Output) -> Result<
     let usage_error = |reason: &str| Err(CliError::Usage(reason.to_owned()));
     match (split(&args.source), split(&args.target)) {
         (Some((container, path)), None) => {
-            Container { client, name: container }.copy_out(path, args, output).await
+            Container {
+                client,
+                name: container,
+            }
+            .copy_out(path, args, output)
+            .await
         }
-        (None, Some((container, path))) => Container { client, name: container }.copy_in(path, args).await,
+        (None, Some((container, path))) => {
+            Container {
+                client,
+                name: container,
+            }
+            .copy_in(path, args)
+            .await
+        }
         (Some(_), Some(_)) => usage_error("copying between containers is not supported"),
         (None, None) => {
             usage_error("the source or the target must be a container path, such as web.1:/etc/hosts")
@@ -67,7 +79,8 @@ pub async fn run(args: &CpArgs, client: &Client, output: &mut Output) -> Result<
 /// Splits `CONTAINER:PATH` at the first colon. Returns `None` for a local path. Text that starts with `/` or `.` is
 /// always a local path, even if it contains a colon.
 fn split(text: &str) -> Option<(&str, &str)> {
-    text.split_once(':').filter(|(container, _)| !container.starts_with(['.', '/']) && !container.is_empty())
+    text.split_once(':')
+        .filter(|(container, _)| !container.starts_with(['.', '/']) && !container.is_empty())
 }
 
 /// The container that is the source or the target of a copy.
@@ -78,7 +91,11 @@ struct Container<'a> {
 
 impl Container<'_> {
     fn target(&self, path: &str) -> String {
-        format!("/containers/{}/archive?path={}", percent_encode(self.name), percent_encode(path))
+        format!(
+            "/containers/{}/archive?path={}",
+            percent_encode(self.name),
+            percent_encode(path)
+        )
     }
 
     /// Returns the metadata of `path` in the container.
@@ -93,12 +110,21 @@ impl Container<'_> {
                 {
                     return Err(error);
                 }
-                let message = format!("cannot stat {path} in container {}: HTTP status {status}", self.name);
-                return Err(CliError::Daemon { status, code: None, message });
+                let message = format!(
+                    "cannot stat {path} in container {}: HTTP status {status}",
+                    self.name
+                );
+                return Err(CliError::Daemon {
+                    status,
+                    code: None,
+                    message,
+                });
             }
             Err(error) => return Err(error),
         };
-        let stat = STANDARD.decode(text).map_err(|error| http.invalid_response(&error))?;
+        let stat = STANDARD
+            .decode(text)
+            .map_err(|error| http.invalid_response(&error))?;
         decode(&stat).map_err(|error| http.invalid_response(&error))
     }
 
@@ -110,13 +136,24 @@ impl Container<'_> {
             let link_target = stat.link_target;
             stat = self.stat_path(&link_target).await?;
             // With a trailing slash, the node follows the link and names the archive's top directory after the link.
-            path = if stat.mode & DIRECTORY == 0 { link_target } else { format!("{path}/") };
+            path = if stat.mode & DIRECTORY == 0 {
+                link_target
+            } else {
+                format!("{path}/")
+            };
         }
         if args.target == "-" {
-            return self.client.http().download(&self.target(&path), |piece| output.bytes(piece)).await;
+            return self
+                .client
+                .http()
+                .download(&self.target(&path), |piece| output.bytes(piece))
+                .await;
         }
-        let copy_source =
-            CopySource { name: name.unwrap_or_default(), is_directory: stat.mode & DIRECTORY != 0, contents };
+        let copy_source = CopySource {
+            name: name.unwrap_or_default(),
+            is_directory: stat.mode & DIRECTORY != 0,
+            contents,
+        };
         let Destination { directory, name } =
             resolve_destination(copy_source, &args.target, local_target_kind(&args.target)?)?;
         let mut directory = PathBuf::from(directory);
@@ -139,7 +176,11 @@ impl Container<'_> {
             // pipe, would fail with a broken pipe.
             io::copy(&mut archive, &mut io::sink()).map(drop)
         });
-        let received = self.client.http().download(&self.target(path), |piece| to.write_all(piece)).await;
+        let received = self
+            .client
+            .http()
+            .download(&self.target(path), |piece| to.write_all(piece))
+            .await;
         drop(to);
         let unpacked = unpacking
             .join()
@@ -173,18 +214,39 @@ impl Container<'_> {
                 return Err(CliError::Usage(reason));
             }
             let hint = "pipe in a tar archive, as in `tar -c site | meshctl cp - web.1:/srv`";
-            return self.upload(&target, Source::standard_input(hint)?, args.archive).await;
+            return self
+                .upload(&target, Source::standard_input(hint)?, args.archive)
+                .await;
         }
         let (path, name, is_directory) = resolve_local_source(&args.source, args.follow_link)?;
         let contents = selects_contents(&args.source);
-        let Destination { directory, name } =
-            resolve_destination(CopySource { name: &name, is_directory, contents }, &target, found)?;
-        self.upload(&directory, Source::packed(path, name.map(OsString::from))?, args.archive).await
+        let Destination { directory, name } = resolve_destination(
+            CopySource {
+                name: &name,
+                is_directory,
+                contents,
+            },
+            &target,
+            found,
+        )?;
+        self.upload(
+            &directory,
+            Source::packed(path, name.map(OsString::from))?,
+            args.archive,
+        )
+        .await
     }
 
     async fn upload(&self, directory: &str, archive: Source, as_user: bool) -> Result<(), CliError> {
-        let path = format!("{}&noOverwriteDirNonDir=true&copyUIDGID={as_user}", self.target(directory));
-        self.client.http().upload::<serde_json::Value>(Method::PUT, &path, archive).await.map(drop)
+        let path = format!(
+            "{}&noOverwriteDirNonDir=true&copyUIDGID={as_user}",
+            self.target(directory)
+        );
+        self.client
+            .http()
+            .upload::<serde_json::Value>(Method::PUT, &path, archive)
+            .await
+            .map(drop)
     }
 }
 
@@ -202,7 +264,13 @@ fn remote_source(path: &str) -> (String, Option<&str>) {
 /// an entry leads through a symbolic link, so no entry can reach the files next to `name`.
 fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io::Result<()> {
     let root = Root::open(directory)?.without_symlinks();
-    Unpack { root: &root, directory: Path::new("/"), name, ownership: Ownership::Caller }.run(archive)
+    Unpack {
+        root: &root,
+        directory: Path::new("/"),
+        name,
+        ownership: Ownership::Caller,
+    }
+    .run(archive)
 }
 
 /// Returns the kind of file at a local path. Fails for a symbolic link unless the path ends in a slash, because an
@@ -224,19 +292,33 @@ fn local_target_kind(path: &str) -> Result<TargetKind, CliError> {
 
 /// Resolves a local source. Returns its absolute path, its file name and whether it is a directory.
 fn resolve_local_source(source: &str, follow_link: bool) -> Result<(PathBuf, String, bool), CliError> {
-    let unreadable = |source_error| CliError::File { path: source.to_owned(), source: source_error };
+    let unreadable = |source_error| CliError::File {
+        path: source.to_owned(),
+        source: source_error,
+    };
     let given = Path::new(source);
     let named = if given.file_name().is_some() {
         given.to_owned()
     } else {
         given.canonicalize().map_err(unreadable)?
     };
-    let name = named.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = named
+        .file_name()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default();
     let follow = follow_link || source.ends_with('/') || selects_contents(source);
-    let source_metadata = if follow { fs::metadata(given) } else { fs::symlink_metadata(given) };
+    let source_metadata = if follow {
+        fs::metadata(given)
+    } else {
+        fs::symlink_metadata(given)
+    };
     let is_directory = source_metadata.map_err(unreadable)?.is_dir();
-    let mut path =
-        if follow { given.canonicalize() } else { std::path::absolute(given) }.map_err(unreadable)?;
+    let mut path = if follow {
+        given.canonicalize()
+    } else {
+        std::path::absolute(given)
+    }
+    .map_err(unreadable)?;
     if selects_contents(source) {
         path.push(".");
     }
@@ -294,14 +376,22 @@ mod tests {
             let mut link_header = header.clone();
             link_header.set_entry_type(tar::EntryType::Symlink);
             archive.append_link(&mut link_header, link, target).unwrap();
-            archive.append_data(&mut header, format!("{link}/.canary"), io::empty()).unwrap();
+            archive
+                .append_data(&mut header, format!("{link}/.canary"), io::empty())
+                .unwrap();
             let archive = archive.into_inner().unwrap();
             assert!(extract(archive.as_slice(), dir.path(), Some(OsStr::new("out"))).is_err());
             assert!(!dir.path().join(".canary").exists());
 
             let local = dir.path().join(local).display().to_string();
-            assert!(local_target_kind(&local).is_err(), "a later copy must not follow the link either");
-            assert_eq!(local_target_kind(&format!("{local}/")).unwrap(), TargetKind::Directory);
+            assert!(
+                local_target_kind(&local).is_err(),
+                "a later copy must not follow the link either"
+            );
+            assert_eq!(
+                local_target_kind(&format!("{local}/")).unwrap(),
+                TargetKind::Directory
+            );
         }
     }
 }

@@ -43,20 +43,48 @@ const COMMAND_MAX: usize = 20;
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let found = client.containers(&args.list.filters(), args.all).await?;
     let now = Timestamp::now().as_second();
-    let rows = found.into_iter().map(|container| row(container, args.list.no_trunc, now)).collect();
+    let rows = found
+        .into_iter()
+        .map(|container| row(container, args.list.no_trunc, now))
+        .collect();
     let columns = &["ID", "Image", "Command", "RunningFor", "Status", "Ports", "Names"];
-    Listing { fields: FIELDS, columns, rows }.show(&args.list, output)
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows,
+    }
+    .show(&args.list, output)
 }
 
 fn row(container: ContainerSummary, no_trunc: bool, now: i64) -> Row {
-    let names: Vec<_> = container.names.iter().map(|name| name.trim_start_matches('/')).collect();
-    let labels: Vec<_> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let command = if no_trunc { container.command } else { ellipsis(&container.command, COMMAND_MAX) };
+    let names: Vec<_> = container
+        .names
+        .iter()
+        .map(|name| name.trim_start_matches('/'))
+        .collect();
+    let labels: Vec<_> = container
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let command = if no_trunc {
+        container.command
+    } else {
+        ellipsis(&container.command, COMMAND_MAX)
+    };
     Row::new(
         FIELDS,
         [
-            if no_trunc { container.id } else { short_id(&container.id) },
-            if no_trunc { container.image } else { short_image(&container.image).to_owned() },
+            if no_trunc {
+                container.id
+            } else {
+                short_id(&container.id)
+            },
+            if no_trunc {
+                container.image
+            } else {
+                short_image(&container.image).to_owned()
+            },
             format!("\"{command}\""),
             format!("{} ago", human_duration(now.saturating_sub(container.created))),
             container.status,
@@ -74,8 +102,16 @@ fn ports(mut all: Vec<ContainerPort>) -> String {
     all.sort_by_key(|port| (port.public_port, port.private_port, port.protocol.clone()));
     let text = |port: ContainerPort| {
         let target = format!("{}/{}", port.private_port, port.protocol);
-        let ip = if port.ip.contains(':') { format!("[{}]", port.ip) } else { port.ip };
-        if port.public_port == 0 { target } else { format!("{ip}:{}->{target}", port.public_port) }
+        let ip = if port.ip.contains(':') {
+            format!("[{}]", port.ip)
+        } else {
+            port.ip
+        };
+        if port.public_port == 0 {
+            target
+        } else {
+            format!("{ip}:{}->{target}", port.public_port)
+        }
     };
     all.into_iter().map(text).collect::<Vec<_>>().join(", ")
 }

@@ -21,8 +21,14 @@ use crate::parse::env;
 use crate::parse::publish::{self, ShortForm};
 
 /// The signals that meshctl forwards to the container while it is attached.
-const FORWARDED_SIGNALS: [Signal; 6] =
-    [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
+const FORWARDED_SIGNALS: [Signal; 6] = [
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+];
 
 /// Arguments of `meshctl run`.
 #[derive(Debug, Args)]
@@ -101,7 +107,10 @@ async fn run_container(args: &RunArgs, client: &Client, output: &mut Output) -> 
     // Register the signal handlers now. Signals that arrive before the container starts are forwarded afterwards.
     let mut signals = Vec::new();
     for forwarded in FORWARDED_SIGNALS {
-        signals.push((forwarded.as_str(), signal(SignalKind::from_raw(forwarded as i32))?));
+        signals.push((
+            forwarded.as_str(),
+            signal(SignalKind::from_raw(forwarded as i32))?,
+        ));
     }
     let stdin = process.interactive;
     let streams = format!("/containers/{id}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}");
@@ -124,7 +133,9 @@ async fn run_container(args: &RunArgs, client: &Client, output: &mut Output) -> 
     };
     let lost = || {
         let advice = "the container may still be running: see `meshctl ps -a` and `meshctl logs`";
-        CliError::Failed(format!("lost the connection to meshd before container {id:.12} exited; {advice}"))
+        CliError::Failed(format!(
+            "lost the connection to meshd before container {id:.12} exited; {advice}"
+        ))
     };
     Ok(u8::try_from(ended.ok_or_else(lost)?.status_code).unwrap_or(u8::MAX))
 }
@@ -144,8 +155,14 @@ async fn create(args: &RunArgs, client: &Client, output: &mut Output) -> Result<
     let spec = spec(args)?;
     let created = match client.http().post::<ContainerCreated>(&path, &spec).await {
         // A Docker Engine sends no code, only its own text.
-        Err(CliError::Daemon { status: 404, code, message })
-            if code.map_or_else(|| message.contains("No such image"), |it| it == ErrorCode::NoSuchImage) =>
+        Err(CliError::Daemon {
+            status: 404,
+            code,
+            message,
+        }) if code.map_or_else(
+            || message.contains("No such image"),
+            |it| it == ErrorCode::NoSuchImage,
+        ) =>
         {
             let image = spec["Image"].as_str().unwrap_or_default();
             output.note(&format!("Unable to find image '{image}' locally"));
@@ -154,7 +171,11 @@ async fn create(args: &RunArgs, client: &Client, output: &mut Output) -> Result<
         }
         other => other?,
     };
-    created.warnings.iter().flatten().for_each(|warning| output.note(&format!("WARNING: {warning}")));
+    created
+        .warnings
+        .iter()
+        .flatten()
+        .for_each(|warning| output.note(&format!("WARNING: {warning}")));
     Ok(created.id)
 }
 
@@ -206,7 +227,9 @@ fn published(texts: &[String]) -> Result<BTreeMap<String, Vec<Value>>, CliError>
             let number = Some(port.published_port).filter(|number| *number != 0);
             let number = number.map(|number| number.to_string()).unwrap_or_default();
             let target = format!("{}/{}", port.target_port, port.protocol);
-            all.entry(target).or_default().push(json!({"HostIp": ip, "HostPort": number}));
+            all.entry(target)
+                .or_default()
+                .push(json!({"HostIp": ip, "HostPort": number}));
         }
     }
     Ok(all)
@@ -281,6 +304,9 @@ mod tests {
             })
         );
         let here = std::env::current_dir().unwrap();
-        assert_eq!(bind("./db:/data:ro").unwrap(), format!("{}/db:/data:ro", here.display()));
+        assert_eq!(
+            bind("./db:/data:ro").unwrap(),
+            format!("{}/db:/data:ro", here.display())
+        );
     }
 }

@@ -56,11 +56,17 @@ const FIELDS: &[(&str, &str)] = &[
     ("Container", "CONTAINER"),
 ];
 
-const COLUMNS: &[&str] = &["ID", "Name", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "BlockIO", "PIDs"];
+const COLUMNS: &[&str] = &[
+    "ID", "Name", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "BlockIO", "PIDs",
+];
 
 /// Prints resource usage repeatedly until Ctrl-C, or once with `--no-stream`.
 pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let list = ListArgs { format: args.format.clone(), no_trunc: args.no_trunc, ..ListArgs::default() };
+    let list = ListArgs {
+        format: args.format.clone(),
+        no_trunc: args.no_trunc,
+        ..ListArgs::default()
+    };
     let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let Sample { stats, warnings } = tokio::select! {
@@ -70,8 +76,16 @@ pub async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> Resu
         if output.interactive && !args.no_stream {
             output.bytes(CLEAR.as_bytes())?;
         }
-        let rows = stats.iter().map(|(container, stats)| row(container, stats, args.no_trunc)).collect();
-        Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&list, output)?;
+        let rows = stats
+            .iter()
+            .map(|(container, stats)| row(container, stats, args.no_trunc))
+            .collect();
+        Listing {
+            fields: FIELDS,
+            columns: COLUMNS,
+            rows,
+        }
+        .show(&list, output)?;
         for warning in &warnings {
             output.note(&format!("WARNING: some tasks are not shown: {warning}"));
         }
@@ -94,23 +108,38 @@ struct Sample {
 async fn sample(args: &StatsArgs, client: &Client) -> Result<Sample, CliError> {
     let all = args.containers.is_empty();
     let (mut found, mut warnings) = (Vec::new(), BTreeSet::new());
-    let wanted = if all { running_ids(client, &mut warnings).await? } else { args.containers.clone() };
+    let wanted = if all {
+        running_ids(client, &mut warnings).await?
+    } else {
+        args.containers.clone()
+    };
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let mut requests = JoinSet::new();
     for container in wanted {
-        requests.spawn(fetch_stats(client.http().clone(), container, Arc::clone(&permits)));
+        requests.spawn(fetch_stats(
+            client.http().clone(),
+            container,
+            Arc::clone(&permits),
+        ));
     }
     while let Some(result) = requests.join_next().await {
         match result.map_err(|error| CliError::Failed(error.to_string()))? {
             Ok(stats) => found.push(stats),
             // Skip a container that has exited since it was listed.
-            Err(CliError::Daemon { status: 404 | 409, .. }) if all => {}
-            Err(CliError::Daemon { status: 503, message, .. }) if all => drop(warnings.insert(message)),
+            Err(CliError::Daemon {
+                status: 404 | 409, ..
+            }) if all => {}
+            Err(CliError::Daemon {
+                status: 503, message, ..
+            }) if all => drop(warnings.insert(message)),
             Err(error) => return Err(error),
         }
     }
     found.sort_by(|(_, one), (_, other)| natural_order(&one.name, &other.name));
-    Ok(Sample { stats: found, warnings })
+    Ok(Sample {
+        stats: found,
+        warnings,
+    })
 }
 
 async fn fetch_stats(
@@ -120,7 +149,12 @@ async fn fetch_stats(
 ) -> Result<(String, Stats), CliError> {
     // Acquiring a permit cannot fail, because the semaphore is never closed.
     let _permit = permits.acquire_owned().await.ok();
-    let stats = http.get(&format!("/containers/{}/stats?stream=false", percent_encode(&container))).await?;
+    let stats = http
+        .get(&format!(
+            "/containers/{}/stats?stream=false",
+            percent_encode(&container)
+        ))
+        .await?;
     Ok((container, stats))
 }
 
@@ -132,10 +166,14 @@ async fn running_ids(client: &Client, warnings: &mut BTreeSet<String>) -> Result
     let mut filters = Filters::default();
     filters.add("desired-state", "running");
     match client.tasks(&filters).await {
-        Ok(tasks) => {
-            Ok(tasks.into_iter().filter(|task| task.status.state == "running").map(|task| task.id).collect())
-        }
-        Err(CliError::Daemon { status: 503, message, .. }) => {
+        Ok(tasks) => Ok(tasks
+            .into_iter()
+            .filter(|task| task.status.state == "running")
+            .map(|task| task.id)
+            .collect()),
+        Err(CliError::Daemon {
+            status: 503, message, ..
+        }) => {
             warnings.extend(client.info().await?.swarm.control_available.then_some(message));
             let own = client.containers(&Filters::default(), false).await?;
             Ok(own.into_iter().map(|container| container.id).collect())
@@ -149,7 +187,11 @@ fn row(container: &str, stats: &Stats, no_trunc: bool) -> Row {
     Row::new(
         FIELDS,
         [
-            if no_trunc { stats.id.clone() } else { short_id(&stats.id) },
+            if no_trunc {
+                stats.id.clone()
+            } else {
+                short_id(&stats.id)
+            },
             stats.name.trim_start_matches('/').to_owned(),
             format!("{:.2}%", stats.cpu_percent()),
             pair([stats.memory(), stats.memory_stats.limit], human_size),

@@ -15,13 +15,20 @@ pub struct TopArgs {
     #[arg(value_name = "CONTAINER")]
     container: String,
     /// Options to pass to ps [default: -ef]
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "PS OPTIONS")]
+    #[arg(
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "PS OPTIONS"
+    )]
     options: Vec<String>,
 }
 
 /// Prints the processes of the container.
 pub async fn run(args: &TopArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let (name, options) = (percent_encode(&args.container), percent_encode(&args.options.join(" ")));
+    let (name, options) = (
+        percent_encode(&args.container),
+        percent_encode(&args.options.join(" ")),
+    );
     let path = format!("/containers/{name}/top?ps_args={options}");
     let found: ContainerTop = client.http().get(&path).await?;
     Ok(output.raw(&table::render([found.titles].into_iter().chain(found.processes)))?)

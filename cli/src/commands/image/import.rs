@@ -36,6 +36,8 @@ pub async fn run(args: &ImportArgs, client: &Client, output: &mut Output) -> Res
         path => Source::file(path)?,
     };
     let name = args.name.as_deref().unwrap_or_default();
-    let id = client.import_image(root, name, &args.change, &args.message).await?;
+    let id = client
+        .import_image(root, name, &args.change, &args.message)
+        .await?;
     Ok(output.line(&id)?)
 }

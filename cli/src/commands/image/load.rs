@@ -30,5 +30,9 @@ pub async fn run(args: &LoadArgs, client: &Client, output: &mut Output) -> Resul
         )?,
     };
     let loaded = client.load_images(archive).await?;
-    if args.quiet { Ok(()) } else { Ok(output.raw(&loaded)?) }
+    if args.quiet {
+        Ok(())
+    } else {
+        Ok(output.raw(&loaded)?)
+    }
 }

@@ -47,23 +47,43 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
     }
     let images = client.images(&filters).await?;
     let now = Timestamp::now();
-    let rows = images.iter().flat_map(|image| rows(image, now, &args.list)).collect();
+    let rows = images
+        .iter()
+        .flat_map(|image| rows(image, now, &args.list))
+        .collect();
     let columns = &["Repository", "Tag", "ID", "CreatedSince", "Size"];
-    Listing { fields: FIELDS, columns, rows }.show(&args.list, output)
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows,
+    }
+    .show(&args.list, output)
 }
 
 /// Returns one row per tag of the image. An untagged image gets one row per repository digest, or a single row if it
 /// has no digest. With `--quiet`, always returns a single row.
 fn rows(image: &ImageSummary, now: Timestamp, args: &ListArgs) -> Vec<Row> {
-    let mut tags: Vec<_> = image.repo_tags.iter().filter_map(|tag| tag.rsplit_once(':')).collect();
+    let mut tags: Vec<_> = image
+        .repo_tags
+        .iter()
+        .filter_map(|tag| tag.rsplit_once(':'))
+        .collect();
     if tags.is_empty() {
-        tags = image.repo_digests.iter().filter_map(|it| Some((it.split_once('@')?.0, NONE))).collect();
+        tags = image
+            .repo_digests
+            .iter()
+            .filter_map(|it| Some((it.split_once('@')?.0, NONE)))
+            .collect();
     }
     if tags.is_empty() || args.quiet {
         tags = vec![(NONE, NONE)];
     }
     let id = image.id.strip_prefix("sha256:").unwrap_or(&image.id);
-    let id = if args.no_trunc { image.id.clone() } else { short_id(id) };
+    let id = if args.no_trunc {
+        image.id.clone()
+    } else {
+        short_id(id)
+    };
     let created = Timestamp::from_second(image.created).unwrap_or_default();
     let row = |(repository, tag): (&str, &str)| {
         Row::new(

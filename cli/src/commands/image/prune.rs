@@ -23,8 +23,11 @@ pub struct PruneArgs {
 
 /// Removes unused images after confirmation, and prints them with the reclaimed disk space.
 pub async fn run(args: &PruneArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let which =
-        if args.all { "images without at least one task associated to them" } else { "dangling images" };
+    let which = if args.all {
+        "images without at least one task associated to them"
+    } else {
+        "dangling images"
+    };
     if !args.force && !confirm(&format!("WARNING! This will remove all {which}."), output)? {
         return Ok(());
     }
@@ -32,10 +35,15 @@ pub async fn run(args: &PruneArgs, client: &Client, output: &mut Output) -> Resu
     let removals = pruned.images_deleted.unwrap_or_default();
     if !removals.is_empty() {
         output.line("Deleted Images:")?;
-        removals.iter().try_for_each(|removal| output.line(&line(removal, "untagged", "deleted")))?;
+        removals
+            .iter()
+            .try_for_each(|removal| output.line(&line(removal, "untagged", "deleted")))?;
         output.line("")?;
     }
-    output.line(&format!("Total reclaimed space: {}", decimal_size(pruned.space_reclaimed)))?;
+    output.line(&format!(
+        "Total reclaimed space: {}",
+        decimal_size(pruned.space_reclaimed)
+    ))?;
     if pruned.space_reclaimed == 0 && removals.iter().any(|removal| !removal.deleted.is_empty()) {
         output
             .note("No space was reclaimed, because other images still use all layers of the deleted images.");

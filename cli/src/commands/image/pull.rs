@@ -65,7 +65,11 @@ pub async fn fetch(name: &str, quiet: bool, client: &Client, output: &mut Output
 }
 
 fn line(step: &Progress) -> String {
-    let subject = if step.id.is_empty() { String::new() } else { format!("{}: ", step.id) };
+    let subject = if step.id.is_empty() {
+        String::new()
+    } else {
+        format!("{}: ", step.id)
+    };
     let detail = step.progress_detail.filter(|detail| detail.total > 0);
     let detail = detail
         .map(|detail| format!(" {}/{}", decimal_size(detail.current), decimal_size(detail.total)))

@@ -28,7 +28,9 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
     for name in &args.images {
         match client.remove_image(name, args.force).await {
             Ok(removals) => {
-                removals.iter().try_for_each(|removal| output.line(&line(removal, "Untagged", "Deleted")))?;
+                removals
+                    .iter()
+                    .try_for_each(|removal| output.line(&line(removal, "Untagged", "Deleted")))?;
             }
             Err(error @ CliError::Daemon { .. }) => {
                 output.note(&error.to_string());
@@ -37,7 +39,11 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
             Err(error) => return Err(error),
         }
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Formats one result of an image removal as `PREFIX: IMAGE`. The argument `deleted` is the prefix for a deleted image,

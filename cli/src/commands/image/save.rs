@@ -31,9 +31,13 @@ pub async fn run(args: &SaveArgs, client: &Client, output: &mut Output) -> Resul
             let reason = "cowardly refusing to save to a terminal. Use the -o flag or redirect";
             return Err(CliError::Usage(reason.to_owned()));
         }
-        return client.save_images(&args.images, |bytes| output.bytes(bytes)).await;
+        return client
+            .save_images(&args.images, |bytes| output.bytes(bytes))
+            .await;
     };
     let mut file = OutputFile::create(path, 0o666)?;
-    client.save_images(&args.images, |bytes| file.write(bytes)).await?;
+    client
+        .save_images(&args.images, |bytes| file.write(bytes))
+        .await?;
     file.finish()
 }

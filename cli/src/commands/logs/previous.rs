@@ -17,7 +17,10 @@ pub async fn run(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let missing = || CliError::NoSuch { kind: "task or service", name: target.clone() };
+    let missing = || CliError::NoSuch {
+        kind: "task or service",
+        name: target.clone(),
+    };
     let tasks = history(target, client)
         .await
         .map_err(|error| if error.is_not_found() { missing() } else { error })?;
@@ -35,7 +38,10 @@ async fn history(target: &str, client: &Client) -> Result<Vec<Task>, CliError> {
         Err(error) if error.is_not_found() => {}
         tasks => return tasks,
     }
-    let task = client.http().get::<Task>(&format!("/tasks/{}", percent_encode(target))).await;
+    let task = client
+        .http()
+        .get::<Task>(&format!("/tasks/{}", percent_encode(target)))
+        .await;
     let (service, slot, before) = match (task, target.split_once('.')) {
         (Ok(task), _) => (task.service_id.clone(), task.slot_name(), created(&task)),
         (Err(error), Some((service, slot))) if error.is_not_found() => {
@@ -64,7 +70,9 @@ fn last_ended(tasks: &[Task]) -> Vec<&Task> {
     };
     let mut ended: Vec<_> = tasks.iter().filter(has_ended).collect();
     ended.sort_by_key(|task| created(task));
-    let slots = ended.into_iter().map(|task| ((&task.service_id, task.slot, task.slot_name()), task));
+    let slots = ended
+        .into_iter()
+        .map(|task| ((&task.service_id, task.slot, task.slot_name()), task));
     slots.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
@@ -96,8 +104,13 @@ mod tests {
 
     #[test]
     fn newest_ended_task_of_each_slot_is_selected() {
-        let history =
-            [(1, 2, "failed"), (1, 1, "failed"), (1, 3, "rejected"), (1, 4, "running"), (2, 5, "shutdown")];
+        let history = [
+            (1, 2, "failed"),
+            (1, 1, "failed"),
+            (1, 3, "rejected"),
+            (1, 4, "running"),
+            (2, 5, "shutdown"),
+        ];
         let tasks = history.map(|(slot, second, state)| {
             let status = json!({"State": state, "ContainerStatus": {"ContainerID": "c"}});
             let task =

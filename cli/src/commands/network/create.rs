@@ -73,7 +73,11 @@ fn request(args: CreateArgs) -> NetworkCreate {
         name: args.name,
         driver: args.driver,
         scope: args.scope,
-        ipam: ranged.then(|| Ipam { driver: "default".to_owned(), config: vec![range], ..Ipam::default() }),
+        ipam: ranged.then(|| Ipam {
+            driver: "default".to_owned(),
+            config: vec![range],
+            ..Ipam::default()
+        }),
         internal: args.internal,
         attachable: args.attachable,
         ingress: args.ingress,

@@ -33,17 +33,38 @@ const FIELDS: &[(&str, &str)] = &[
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut networks = client.networks(&args.list.filters()).await?;
     networks.sort_by(|one, other| natural_order(&one.name, &other.name));
-    let rows = networks.into_iter().map(|network| row(network, args.list.no_trunc)).collect();
-    Listing { fields: FIELDS, columns: &["ID", "Name", "Driver", "Scope"], rows }.show(&args.list, output)
+    let rows = networks
+        .into_iter()
+        .map(|network| row(network, args.list.no_trunc))
+        .collect();
+    Listing {
+        fields: FIELDS,
+        columns: &["ID", "Name", "Driver", "Scope"],
+        rows,
+    }
+    .show(&args.list, output)
 }
 
 fn row(network: Network, no_trunc: bool) -> Row {
-    let labels: Vec<_> = network.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let subnets: Vec<_> = network.ipam.config.into_iter().map(|config| config.subnet).collect();
+    let labels: Vec<_> = network
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let subnets: Vec<_> = network
+        .ipam
+        .config
+        .into_iter()
+        .map(|config| config.subnet)
+        .collect();
     Row::new(
         FIELDS,
         [
-            if no_trunc { network.id } else { short_id(&network.id) },
+            if no_trunc {
+                network.id
+            } else {
+                short_id(&network.id)
+            },
             network.name,
             network.driver,
             network.scope,

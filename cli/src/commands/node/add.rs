@@ -62,9 +62,13 @@ pub struct AddArgs {
 
 /// Creates a cluster on the machine, or adds the machine to the cluster of `client`.
 pub async fn run(args: &AddArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let target =
-        SshTarget::parse(&args.machine).filter(|target| target.socket.is_none()).ok_or_else(|| {
-            CliError::Usage(format!("invalid machine {:?}: expected ssh://[USER@]HOST[:PORT]", args.machine))
+    let target = SshTarget::parse(&args.machine)
+        .filter(|target| target.socket.is_none())
+        .ok_or_else(|| {
+            CliError::Usage(format!(
+                "invalid machine {:?}: expected ssh://[USER@]HOST[:PORT]",
+                args.machine
+            ))
         })?;
     if let Some(path) = &args.package {
         package::Package::open(path)?;
@@ -113,9 +117,16 @@ async fn join(
     let token = join_token::token(cluster, is_manager).await?;
     let own = cluster.node(&cluster.info().await?.swarm.node_id).await?;
     let remote = own.manager_status.unwrap_or_default().addr;
-    let manager = if args.skip_port_test { None } else { Some(manager_ports(cluster).await?) };
+    let manager = if args.skip_port_test {
+        None
+    } else {
+        Some(manager_ports(cluster).await?)
+    };
     let mut flags = args.node.daemon_flags();
-    flags.extend([format!("--join={remote}"), format!("--data-path-port={}", swarm.data_path_port)]);
+    flags.extend([
+        format!("--join={remote}"),
+        format!("--data-path-port={}", swarm.data_path_port),
+    ]);
     let machine = Machine::examine(target, args.package.as_deref(), &flags, output).await?;
     if let Some(member) = &machine.report.member {
         if member.cluster_id != swarm.id {
@@ -130,7 +141,10 @@ async fn join(
     let daemon = machine.install(output).await?;
     output.note(&format!("Joining the cluster through {remote}"));
     match daemon.join(&args.node.join_request(remote, token)).await {
-        Ok(joined) => joined.warnings.iter().for_each(|warning| output.note(&format!("WARNING: {warning}"))),
+        Ok(joined) => joined
+            .warnings
+            .iter()
+            .for_each(|warning| output.note(&format!("WARNING: {warning}"))),
         // The daemon keeps trying.
         Err(error) if error.code() == Some(ErrorCode::JoinTimeout) => {}
         Err(error) => return Err(error),
@@ -186,7 +200,9 @@ async fn create(args: &AddArgs, target: &SshTarget, output: &mut Output) -> Resu
         None => save_context(&store, &host, target)?,
     };
     store.select(&name)?;
-    output.line(&format!("The current context is now {name}, which connects to this cluster."))?;
+    output.line(&format!(
+        "The current context is now {name}, which connects to this cluster."
+    ))?;
     if store.current()? != name || std::env::var_os("MESH_HOST").is_some() {
         output.note("WARNING: MESH_HOST or MESH_CONTEXT overrides the current context");
     }
@@ -233,7 +249,9 @@ async fn confirm_member(
             node.spec.role
         )));
     }
-    output.note(&format!("{name} is already in the cluster. Nothing was installed or changed."));
+    output.note(&format!(
+        "{name} is already in the cluster. Nothing was installed or changed."
+    ));
     if args.node.is_set() || args.cluster.is_set() {
         output.note(
             "WARNING: the options apply only to a new node; use `meshctl node update` or `meshctl swarm update`",

@@ -39,7 +39,10 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
         return inspect("nodes", "node", &ids, args.format.as_deref(), client, output).await;
     }
     for id in &ids {
-        let node = client.node(id).await.map_err(|error| error.or_no_such("node", id))?;
+        let node = client
+            .node(id)
+            .await
+            .map_err(|error| error.or_no_such("node", id))?;
         output.raw(&pretty(&node))?;
     }
     Ok(())
@@ -52,7 +55,12 @@ fn pretty(node: &Node) -> String {
     }
     if !node.spec.labels.is_empty() {
         lines.push("Labels:".to_owned());
-        lines.extend(node.spec.labels.iter().map(|(key, value)| format!(" - {key}={value}")));
+        lines.extend(
+            node.spec
+                .labels
+                .iter()
+                .map(|(key, value)| format!(" - {key}={value}")),
+        );
     }
     lines.extend([
         format!("Hostname:              \t{}", node.description.hostname),
@@ -82,19 +90,29 @@ fn pretty(node: &Node) -> String {
         format!(" Architecture:\t\t{}", node.description.platform.architecture),
         "Resources:".to_owned(),
         format!(" CPUs:\t\t\t{}", resources.nano_cpus / 1_000_000_000),
-        format!(" Memory:\t\t{}", human_size(resources.memory_bytes.unsigned_abs())),
+        format!(
+            " Memory:\t\t{}",
+            human_size(resources.memory_bytes.unsigned_abs())
+        ),
     ]);
     let engine = &node.description.engine;
     if !engine.plugins.is_empty() {
         lines.push("Plugins:".to_owned());
         lines.extend(
-            plugins(engine).into_iter().map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))),
+            plugins(engine)
+                .into_iter()
+                .map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))),
         );
     }
     lines.push(format!("Engine Version:\t\t{}", engine.engine_version));
     if !engine.labels.is_empty() {
         lines.push("Engine Labels:".to_owned());
-        lines.extend(engine.labels.iter().map(|(key, value)| format!(" - {key}={value}")));
+        lines.extend(
+            engine
+                .labels
+                .iter()
+                .map(|(key, value)| format!(" - {key}={value}")),
+        );
     }
     if let Some(tls) = &node.description.tls_info {
         lines.extend([

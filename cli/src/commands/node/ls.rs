@@ -48,10 +48,25 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 
 /// The default columns, starting with Docker's. The last is shown only if a node has a zone.
-const COLUMNS: &[&str] =
-    &["Marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion", "Zone"];
+const COLUMNS: &[&str] = &[
+    "Marked",
+    "Hostname",
+    "Status",
+    "Availability",
+    "ManagerStatus",
+    "EngineVersion",
+    "Zone",
+];
 /// The columns of `--paths`. The last is shown only if a node has a zone.
-const PATH_COLUMNS: &[&str] = &["Hostname", "Status", "Path", "RoundTrip", "MTU", "Encrypted", "Zone"];
+const PATH_COLUMNS: &[&str] = &[
+    "Hostname",
+    "Status",
+    "Path",
+    "RoundTrip",
+    "MTU",
+    "Encrypted",
+    "Zone",
+];
 
 /// Lists nodes, sorted by hostname.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -64,8 +79,14 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
         None => Vec::new(),
     };
     let columns = if args.paths { PATH_COLUMNS } else { COLUMNS };
-    listing(nodes, columns, &paths, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
-        .show(&args.list, output)
+    listing(
+        nodes,
+        columns,
+        &paths,
+        &swarm.node_id,
+        swarm.cluster.as_ref().map(|cluster| &cluster.tls_info),
+    )
+    .show(&args.list, output)
 }
 
 fn listing(
@@ -80,15 +101,29 @@ fn listing(
         names.then_with(|| one.id.cmp(&other.id))
     });
     let has_zones = nodes.iter().any(|node| node.spec.labels.contains_key(ZONE));
-    let rows = nodes.into_iter().map(|node| row(node, paths, own, cluster_tls)).collect();
-    Listing { fields: FIELDS, columns: &columns[..columns.len() - usize::from(!has_zones)], rows }
+    let rows = nodes
+        .into_iter()
+        .map(|node| row(node, paths, own, cluster_tls))
+        .collect();
+    Listing {
+        fields: FIELDS,
+        columns: &columns[..columns.len() - usize::from(!has_zones)],
+        rows,
+    }
 }
 
 fn row(node: Node, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
     let is_own = node.id == own;
-    let path = paths.iter().find(|path| path.peer_id == node.id).cloned().unwrap_or_default();
-    let (route, encrypted) =
-        if is_own { ("-".to_owned(), "-") } else { (path.route_text(), path.encrypted_text()) };
+    let path = paths
+        .iter()
+        .find(|path| path.peer_id == node.id)
+        .cloned()
+        .unwrap_or_default();
+    let (route, encrypted) = if is_own {
+        ("-".to_owned(), "-")
+    } else {
+        (path.route_text(), path.encrypted_text())
+    };
     let manager = match node.manager_status {
         Some(status) if status.leader => "Leader".to_owned(),
         Some(status) => title(&status.reachability),
@@ -99,7 +134,11 @@ fn row(node: Node, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>)
         Some((of_node, of_cluster)) if of_node == of_cluster => "Ready",
         Some(_) => "Needs Rotation",
     };
-    let marked = if is_own { format!("{} *", node.id) } else { node.id.clone() };
+    let marked = if is_own {
+        format!("{} *", node.id)
+    } else {
+        node.id.clone()
+    };
     Row::new(
         FIELDS,
         [
@@ -158,7 +197,10 @@ mod tests {
             listing(nodes, PATH_COLUMNS, &paths, "", None).show(&ListArgs::default(), output)
         });
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.ends_with("ZONE relayed via n1 2.000ms 1400 yes home"), "{text}");
+        assert!(
+            words.ends_with("ZONE relayed via n1 2.000ms 1400 yes home"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -166,7 +208,10 @@ mod tests {
         let node = |name: &str| format!(r#"{{"ID":"{name}id","Description":{{"Hostname":"{name}"}}}}"#);
         let nodes = format!("[{}]", ["n10", "n2", "n1"].map(node).join(","));
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
-        let args = ListArgs { quiet: true, ..ListArgs::default() };
+        let args = ListArgs {
+            quiet: true,
+            ..ListArgs::default()
+        };
         assert_eq!(
             captured(|output| listing(nodes, COLUMNS, &[], "", None).show(&args, output)),
             "n1id\nn2id\nn10id\n"
@@ -177,8 +222,14 @@ mod tests {
     fn tls_status_compares_node_with_cluster() {
         let nodes = br#"[{"ID":"a"},{"ID":"b","Description":{"TLSInfo":{"TrustRoot":"new"}}},
             {"ID":"c","Description":{"TLSInfo":{"TrustRoot":"old"}}}]"#;
-        let tls = TlsInfo { trust_root: "new".to_owned(), ..TlsInfo::default() };
-        let args = ListArgs { format: Some("{{.TLSStatus}}".to_owned()), ..ListArgs::default() };
+        let tls = TlsInfo {
+            trust_root: "new".to_owned(),
+            ..TlsInfo::default()
+        };
+        let args = ListArgs {
+            format: Some("{{.TLSStatus}}".to_owned()),
+            ..ListArgs::default()
+        };
         let text = captured(|output| {
             listing(decode(nodes).unwrap(), COLUMNS, &[], "", Some(&tls)).show(&args, output)
         });

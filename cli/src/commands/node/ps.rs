@@ -42,5 +42,9 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
     if found {
         list_tasks(&filters, &args.tasks, client, output).await?;
     }
-    if missing { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if missing {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }

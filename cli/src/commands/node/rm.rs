@@ -28,7 +28,10 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
     let result = for_each(&args.nodes, output, |name| async move {
         // The volumes are looked up only for warnings, so remove the node even if the lookup fails.
         let notes = abandoned_volumes(name, client).await.unwrap_or_default();
-        client.remove_node(name, args.force).await.map_err(|error| error.or_no_such("node", name))?;
+        client
+            .remove_node(name, args.force)
+            .await
+            .map_err(|error| error.or_no_such("node", name))?;
         warnings.borrow_mut().extend(notes);
         Ok(())
     })

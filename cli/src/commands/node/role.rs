@@ -51,12 +51,20 @@ impl Role {
 
     /// Parses a role name from the API. Anything other than `manager` is a worker.
     pub fn parse(role: &str) -> Self {
-        if role == "manager" { Self::Manager } else { Self::Worker }
+        if role == "manager" {
+            Self::Manager
+        } else {
+            Self::Worker
+        }
     }
 
     /// Returns the node's effective role, which can lag behind the role in its spec.
     fn current(node: &Node) -> Self {
-        if node.manager_status.is_some() { Self::Manager } else { Self::Worker }
+        if node.manager_status.is_some() {
+            Self::Manager
+        } else {
+            Self::Worker
+        }
     }
 
     /// Returns Docker's success message for a change to this role.
@@ -81,7 +89,11 @@ pub async fn run(args: &RoleArgs, role: Role, client: &Client, output: &mut Outp
             }
         }
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 async fn set_role(
@@ -92,7 +104,10 @@ async fn set_role(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let id = node_reference(name, client).await?;
-    let before = client.node(&id).await.map_err(|error| error.or_no_such("node", name))?;
+    let before = client
+        .node(&id)
+        .await
+        .map_err(|error| error.or_no_such("node", name))?;
     let in_spec = Role::parse(&before.spec.role) == role;
     if in_spec && Role::current(&before) == role {
         return Ok(output.line(&format!("Node {name} is already a {}.", role.as_str()))?);
@@ -131,7 +146,9 @@ pub async fn wait_for_role(
         Role::Manager => ("a manager", "not yet a manager"),
         Role::Worker => ("a worker", "still a manager"),
     };
-    output.note(&format!("waiting until {name} is {wanted} (Ctrl-C does not cancel the change)"));
+    output.note(&format!(
+        "waiting until {name} is {wanted} (Ctrl-C does not cancel the change)"
+    ));
     if let Ok(changed) = timeout(TIMEOUT, watch_role(&node.id, role, own, client)).await {
         return changed;
     }
@@ -147,9 +164,10 @@ pub async fn wait_for_role(
 async fn watch_role(id: &str, role: Role, own: bool, client: &Client) -> Result<(), CliError> {
     let on_event = |event: WatchEvent| match node_change(&event, id) {
         Some(NodeChange::Role(current)) if current == role => Ok(Some(())),
-        Some(NodeChange::Removed) if role == Role::Manager => {
-            Err(CliError::NoSuch { kind: "node", name: id.to_owned() })
-        }
+        Some(NodeChange::Removed) if role == Role::Manager => Err(CliError::NoSuch {
+            kind: "node",
+            name: id.to_owned(),
+        }),
         // A node that was removed from the cluster is no longer a manager, so stop waiting.
         Some(NodeChange::Removed) => Ok(Some(())),
         Some(NodeChange::Role(_)) | None => Ok(None),
@@ -157,9 +175,10 @@ async fn watch_role(id: &str, role: Role, own: bool, client: &Client) -> Result<
     match watch_until(client, "/mesh/v1/watch?kinds=node", on_event).await {
         // If meshctl is connected to the demoted node itself, the watch request fails once that node is a worker. This
         // error therefore means that the demotion is complete.
-        Err(CliError::Daemon { code: Some(ErrorCode::NotManager), .. }) if own && role == Role::Worker => {
-            Ok(())
-        }
+        Err(CliError::Daemon {
+            code: Some(ErrorCode::NotManager),
+            ..
+        }) if own && role == Role::Worker => Ok(()),
         outcome => outcome,
     }
 }
@@ -175,9 +194,10 @@ enum NodeChange {
 
 fn node_change(event: &WatchEvent, id: &str) -> Option<NodeChange> {
     match event {
-        WatchEvent::Put { object: Object::Node(node), .. } if node.id == id => {
-            Some(NodeChange::Role(Role::current(node)))
-        }
+        WatchEvent::Put {
+            object: Object::Node(node),
+            ..
+        } if node.id == id => Some(NodeChange::Role(Role::current(node))),
         WatchEvent::Delete { id: gone, .. } if gone == id => Some(NodeChange::Removed),
         WatchEvent::Synced { present, .. } if !present.iter().any(|one| one == id) => {
             Some(NodeChange::Removed)
@@ -198,8 +218,14 @@ mod tests {
 
     #[test]
     fn confirmation_messages_match_docker() {
-        assert_eq!(Role::Manager.confirmation("n2"), "Node n2 promoted to a manager in the swarm.");
-        assert_eq!(Role::Worker.confirmation("n2"), "Manager n2 demoted in the swarm.");
+        assert_eq!(
+            Role::Manager.confirmation("n2"),
+            "Node n2 promoted to a manager in the swarm."
+        );
+        assert_eq!(
+            Role::Worker.confirmation("n2"),
+            "Manager n2 demoted in the swarm."
+        );
     }
 
     #[test]
@@ -218,7 +244,13 @@ mod tests {
         );
         assert_eq!(node_change(&voting, "a"), Some(NodeChange::Role(Role::Manager)));
         assert_eq!(node_change(&voting, "b"), None);
-        let there = WatchEvent::Synced { index: 1, present: vec!["a".to_owned()] };
-        assert_eq!((node_change(&there, "a"), node_change(&there, "b")), (None, Some(NodeChange::Removed)));
+        let there = WatchEvent::Synced {
+            index: 1,
+            present: vec!["a".to_owned()],
+        };
+        assert_eq!(
+            (node_change(&there, "a"), node_change(&there, "b")),
+            (None, Some(NodeChange::Removed))
+        );
     }
 }

@@ -41,7 +41,10 @@ pub struct UpdateArgs {
 /// `--availability drain`, lists the tasks that have data on the node.
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let id = node_reference(&args.node, client).await?;
-    let before = client.node(&id).await.map_err(|error| error.or_no_such("node", &args.node))?;
+    let before = client
+        .node(&id)
+        .await
+        .map_err(|error| error.or_no_such("node", &args.node))?;
     let describe = |task: &str, volume: &str| {
         let hostname = &before.description.hostname;
         if volume.contains("{{") {
@@ -57,7 +60,10 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
         // If the notes about local volumes cannot be computed, drain the node without printing them.
         Some("drain") => {
             let path = format!("/mesh/v1/nodes/{}/immovable-data", before.id);
-            let notes = [volume_notes(&before, client, describe).await, client.http().get(&path).await];
+            let notes = [
+                volume_notes(&before, client, describe).await,
+                client.http().get(&path).await,
+            ];
             notes.into_iter().flatten().flatten().collect()
         }
         _ => Vec::new(),
@@ -84,7 +90,9 @@ fn apply(args: &UpdateArgs, spec: &mut NodeSpec) -> Result<(), CliError> {
     }
     for key in &args.label_rm {
         if spec.labels.remove(key).is_none() {
-            return Err(CliError::Usage(format!("key {key} doesn't exist in node's labels")));
+            return Err(CliError::Usage(format!(
+                "key {key} doesn't exist in node's labels"
+            )));
         }
     }
     spec.labels.extend(args.label_add.iter().cloned());

@@ -51,7 +51,10 @@ pub async fn run(
     output: &mut Output,
 ) -> Result<(), CliError> {
     args.unsupported.check()?;
-    let data = read_data(&args.file).map_err(|source| CliError::File { path: args.file, source })?;
+    let data = read_data(&args.file).map_err(|source| CliError::File {
+        path: args.file,
+        source,
+    })?;
     let spec = ContentSpec {
         name: args.name,
         labels: args.label.into_iter().collect(),

@@ -37,7 +37,15 @@ pub async fn run(
 ) -> Result<(), CliError> {
     if !args.pretty {
         let format = args.format.as_deref();
-        return inspect(kind.collection(), kind.name(), &args.names, format, client, output).await;
+        return inspect(
+            kind.collection(),
+            kind.name(),
+            &args.names,
+            format,
+            client,
+            output,
+        )
+        .await;
     }
     let mut failed = false;
     for name in &args.names {
@@ -50,18 +58,30 @@ pub async fn run(
             Err(error) => return Err(error),
         }
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Formats a secret or config in the layout of Docker's `inspect --pretty`.
 fn pretty(kind: ContentKind, content: &Content) -> String {
     let times = [&content.created_at, &content.updated_at].map(|time| go_time(time));
-    let labels = content.spec.labels.iter().map(|(key, value)| match value.as_str() {
-        "" => format!(" - {key}\n"),
-        value => format!(" - {key}={value}\n"),
-    });
+    let labels = content
+        .spec
+        .labels
+        .iter()
+        .map(|(key, value)| match value.as_str() {
+            "" => format!(" - {key}\n"),
+            value => format!(" - {key}={value}\n"),
+        });
     let labels: String = labels.collect();
-    let labels = if labels.is_empty() { labels } else { format!("Labels:\n{labels}") };
+    let labels = if labels.is_empty() {
+        labels
+    } else {
+        format!("Labels:\n{labels}")
+    };
     let (id, name, [created, updated]) = (&content.id, &content.spec.name, times);
     match kind {
         ContentKind::Secret => format!(
@@ -78,7 +98,12 @@ fn pretty(kind: ContentKind, content: &Content) -> String {
 
 /// Decodes a config's base64 data as UTF-8, replacing invalid sequences.
 fn text(content: &Content) -> String {
-    let data = content.spec.data.as_ref().map(|data| data.0.as_str()).unwrap_or_default();
+    let data = content
+        .spec
+        .data
+        .as_ref()
+        .map(|data| data.0.as_str())
+        .unwrap_or_default();
     let bytes = STANDARD.decode(data).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }

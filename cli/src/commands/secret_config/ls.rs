@@ -43,11 +43,21 @@ pub async fn run(
         ContentKind::Secret => &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"],
         ContentKind::Config => &["ID", "Name", "CreatedAt", "UpdatedAt"],
     };
-    Listing { fields: FIELDS, columns, rows }.show(&args.list, output)
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows,
+    }
+    .show(&args.list, output)
 }
 
 fn row(content: Content, now: Timestamp) -> Row {
-    let labels: Vec<_> = content.spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let labels: Vec<_> = content
+        .spec
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     Row::new(
         FIELDS,
         [

@@ -44,11 +44,17 @@ pub async fn run(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let data = read_data(&args.file).map_err(|source| CliError::File { path: args.file, source })?;
+    let data = read_data(&args.file).map_err(|source| CliError::File {
+        path: args.file,
+        source,
+    })?;
     let existing = client.contents(kind, &Filters::default()).await?;
     let versions = versions(&args.name, existing);
     let newest = versions.last_key_value();
-    let (number, newest) = newest.ok_or(CliError::NoSuch { kind: kind.name(), name: args.name.clone() })?;
+    let (number, newest) = newest.ok_or(CliError::NoSuch {
+        kind: kind.name(),
+        name: args.name.clone(),
+    })?;
     let next = number.checked_add(1).ok_or_else(|| {
         CliError::Failed(format!(
             "cannot create a new version: {} already has the highest possible version number",
@@ -67,8 +73,19 @@ pub async fn run(
     let is_used_by_acme =
         matches!(kind, ContentKind::Secret) && rotate_dns_secret(&spec.name, client, output).await?;
     let old: Vec<String> = versions.into_values().map(|version| version.id).collect();
-    roll_out(kind, &Replacement { old, id, name: spec.name, is_used_by_acme }, args.wait, client, output)
-        .await
+    roll_out(
+        kind,
+        &Replacement {
+            old,
+            id,
+            name: spec.name,
+            is_used_by_acme,
+        },
+        args.wait,
+        client,
+        output,
+    )
+    .await
 }
 
 /// Makes ACME use the secret `name`, if it uses another version of that secret. Returns whether it does.
@@ -78,7 +95,9 @@ async fn rotate_dns_secret(name: &str, client: &Client, output: &mut Output) -> 
         && split_version(used).0.eq_ignore_ascii_case(split_version(name).0)
     {
         name.clone_into(used);
-        client.update_swarm(swarm.version.index, &swarm.spec, Rotate::default()).await?;
+        client
+            .update_swarm(swarm.version.index, &swarm.spec, Rotate::default())
+            .await?;
         output.note(&format!("ACME now uses the DNS credentials in {name}."));
         return Ok(true);
     }
@@ -108,7 +127,10 @@ impl Replacement {
     /// Makes the routes of `spec` use the new version of the secret. Returns whether `spec` changed.
     fn replace_in_routes(&self, spec: &mut ServiceSpec) -> bool {
         let mut found = false;
-        for name in spec.route_secrets().filter(|name| split_version(name).0 == split_version(&self.name).0) {
+        for name in spec
+            .route_secrets()
+            .filter(|name| split_version(name).0 == split_version(&self.name).0)
+        {
             name.clone_from(&self.name);
             found = true;
         }
@@ -119,7 +141,9 @@ impl Replacement {
     /// `spec` changed.
     fn replace<R: ContentReference>(&self, spec: &mut ServiceSpec) -> bool {
         let list = R::list(spec).iter_mut().flatten();
-        let older: Vec<_> = list.filter(|reference| self.old.iter().any(|id| id == reference.id())).collect();
+        let older: Vec<_> = list
+            .filter(|reference| self.old.iter().any(|id| id == reference.id()))
+            .collect();
         let found = !older.is_empty();
         for reference in older {
             reference.set(&self.id, &self.name);
@@ -150,7 +174,14 @@ async fn roll_out(
         if !replaced {
             continue;
         }
-        match client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await
+        match client
+            .update_service(
+                &service.id,
+                service.version.index,
+                &spec,
+                &ImageOptions::default(),
+            )
+            .await
         {
             Ok(warnings) => {
                 for warning in warnings {
@@ -166,22 +197,33 @@ async fn roll_out(
     }
     if failed && changed.is_empty() && !new.is_used_by_acme {
         client.remove_content(kind, &new.id).await?;
-        return Err(CliError::Failed(format!("removed {}, because no service accepted it", new.name)));
+        return Err(CliError::Failed(format!(
+            "removed {}, because no service accepted it",
+            new.name
+        )));
     }
     for service in &changed {
         output.note(&format!("updating {} to {}", service.spec.name, new.name));
     }
     warn_about_compose_files(kind, &new.name, &changed, output);
-    let awaited: Vec<_> =
-        changed.iter().map(|service| ServiceChange::of(service, &service.spec.name)).collect();
+    let awaited: Vec<_> = changed
+        .iter()
+        .map(|service| ServiceChange::of(service, &service.spec.name))
+        .collect();
     wait_for_services(&awaited, flags, client, output).await?;
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Prints a warning for each stack that has a service in `changed`. The warning tells the user how to keep the new
 /// version in the next deployment.
 fn warn_about_compose_files(kind: ContentKind, name: &str, changed: &[Service], output: &mut Output) {
-    let stacks = changed.iter().filter_map(|service| service.spec.labels.get(NAMESPACE_LABEL));
+    let stacks = changed
+        .iter()
+        .filter_map(|service| service.spec.labels.get(NAMESPACE_LABEL));
     for stack in stacks.collect::<BTreeSet<_>>() {
         output.note(&format!(
             "the next `stack deploy` of {stack} will revert this {}; {}",
@@ -196,15 +238,25 @@ mod tests {
     use super::*;
 
     fn content(name: &str) -> Content {
-        let spec = ContentSpec { name: name.to_owned(), ..ContentSpec::default() };
-        Content { id: format!("{name}-id"), spec, ..Content::default() }
+        let spec = ContentSpec {
+            name: name.to_owned(),
+            ..ContentSpec::default()
+        };
+        Content {
+            id: format!("{name}-id"),
+            spec,
+            ..Content::default()
+        }
     }
 
     #[test]
     fn versions_of_secret_or_config_are_ordered_by_numeric_suffix() {
         let known = ["key", "key.v10", "key.v9", "keys", "key.v", "other.v3"].map(content);
         let found = versions("key.v9", known.to_vec());
-        let found: Vec<_> = found.iter().map(|(number, it)| (*number, it.spec.name.as_str())).collect();
+        let found: Vec<_> = found
+            .iter()
+            .map(|(number, it)| (*number, it.spec.name.as_str()))
+            .collect();
         assert_eq!(found, [(1, "key"), (9, "key.v9"), (10, "key.v10")]);
         assert!(versions("nope", known.to_vec()).is_empty());
     }

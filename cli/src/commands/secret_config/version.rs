@@ -10,7 +10,10 @@ use crate::commands::service::flags::secret_config::ContentReference;
 pub fn split_version(name: &str) -> (&str, u64) {
     let split = || {
         let (base, digits) = name.rsplit_once(".v")?;
-        let number = digits.parse().ok().filter(|number| *number > 1 && !base.is_empty())?;
+        let number = digits
+            .parse()
+            .ok()
+            .filter(|number| *number > 1 && !base.is_empty())?;
         Some((base, number))
     };
     split().unwrap_or((name, 1))
@@ -30,8 +33,11 @@ pub fn find_downgrades<R: ContentReference>(
     present: &mut ServiceSpec,
 ) -> Vec<(String, String)> {
     let names = |spec: &mut ServiceSpec| -> Vec<String> {
-        let mut names: Vec<_> =
-            R::list(spec).iter().flatten().map(|reference| reference.name().to_owned()).collect();
+        let mut names: Vec<_> = R::list(spec)
+            .iter()
+            .flatten()
+            .map(|reference| reference.name().to_owned())
+            .collect();
         if matches!(R::KIND, ContentKind::Secret) {
             names.extend(spec.route_secrets().map(|name| name.clone()));
         }
@@ -45,7 +51,9 @@ pub fn find_downgrades<R: ContentReference>(
         let lost = present.iter().filter(|other| !wanted.contains(other));
         let later =
             lost.filter(|other| matches!(split_version(other), (of, later) if of == base && later > number));
-        later.max_by_key(|other| split_version(other).1).map(|later| (name.clone(), later.clone()))
+        later
+            .max_by_key(|other| split_version(other).1)
+            .map(|later| (name.clone(), later.clone()))
     };
     wanted.iter().filter_map(later).collect()
 }
@@ -74,8 +82,10 @@ mod tests {
     fn secret_downgrade_is_detected_when_newer_version_is_dropped() {
         let spec = |names: &[&str]| {
             let mut spec = ServiceSpec::default();
-            let reference =
-                |name: &&str| SecretReference { secret_name: (*name).to_owned(), ..Default::default() };
+            let reference = |name: &&str| SecretReference {
+                secret_name: (*name).to_owned(),
+                ..Default::default()
+            };
             *SecretReference::list(&mut spec) = Some(names.iter().map(reference).collect());
             spec
         };
@@ -83,8 +93,14 @@ mod tests {
             find_downgrades::<SecretReference>(&mut spec(wanted), &mut spec(present))
         };
         let pair = |one: &str, other: &str| vec![(one.to_owned(), other.to_owned())];
-        assert_eq!(found(&["key", "cert"], &["key.v3", "cert"]), pair("key", "key.v3"));
-        assert_eq!(found(&["key.v2"], &["key.v10", "key.v9"]), pair("key.v2", "key.v10"));
+        assert_eq!(
+            found(&["key", "cert"], &["key.v3", "cert"]),
+            pair("key", "key.v3")
+        );
+        assert_eq!(
+            found(&["key.v2"], &["key.v10", "key.v9"]),
+            pair("key.v2", "key.v10")
+        );
         for (wanted, present) in [
             (&["key.v3"][..], &["key.v2"][..]),
             (&["key"], &["other.v2"]),

@@ -48,9 +48,15 @@ pub struct CreateArgs {
 pub async fn run(args: &CreateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut spec = spec(args)?;
     args.secrets_configs.apply(&mut spec, client).await?;
-    let created = client.create_service(&spec, &args.spec.image_options(&spec)?).await?;
+    let created = client
+        .create_service(&spec, &args.spec.image_options(&spec)?)
+        .await?;
     let id = created.id;
-    created.warnings.iter().flatten().for_each(|warning| output.note(warning));
+    created
+        .warnings
+        .iter()
+        .flatten()
+        .for_each(|warning| output.note(warning));
     output.line(&id)?;
     let change = ServiceChange::new(&id, &spec.name);
     wait_for_service(&change, args.wait, client, output).await
@@ -58,11 +64,18 @@ pub async fn run(args: &CreateArgs, client: &Client, output: &mut Output) -> Res
 
 fn spec(args: &CreateArgs) -> Result<ServiceSpec, CliError> {
     let (image, command) = args.image.split("service create")?;
-    let default_mode = if args.spec.has_schedule() { Mode::ReplicatedJob } else { Mode::Replicated };
+    let default_mode = if args.spec.has_schedule() {
+        Mode::ReplicatedJob
+    } else {
+        Mode::Replicated
+    };
     let mut spec = ServiceSpec {
         name: args.name.clone(),
         mode: Some(args.mode.unwrap_or(default_mode).to_spec()),
-        endpoint_spec: Some(EndpointSpec { mode: "vip".to_owned(), ports: Vec::new() }),
+        endpoint_spec: Some(EndpointSpec {
+            mode: "vip".to_owned(),
+            ports: Vec::new(),
+        }),
         ..ServiceSpec::default()
     };
     // Docker's CLI always sends both, and templates for `service inspect` rely on them.
@@ -103,7 +116,10 @@ mod tests {
     #[test]
     fn service_create_sends_same_request_as_docker_cli() {
         for (file, words) in [
-            ("service-create-1", "--name web --replicas 3 -p 8080:80 mesh/whoami:1"),
+            (
+                "service-create-1",
+                "--name web --replicas 3 -p 8080:80 mesh/whoami:1",
+            ),
             (
                 "service-create-2",
                 "--name full --mode global -l a=b --container-label c=d -e X=1 -e Y=2 --constraint \
@@ -123,8 +139,10 @@ mod tests {
                  gpu=1 mesh/whoami:1",
             ),
         ] {
-            let path =
-                format!("{}/../control/api/types/tests/captured/{file}.json", env!("CARGO_MANIFEST_DIR"));
+            let path = format!(
+                "{}/../control/api/types/tests/captured/{file}.json",
+                env!("CARGO_MANIFEST_DIR")
+            );
             let mut sent: ServiceSpec = decode(&std::fs::read(&path).expect(&path)).unwrap();
             let mut ours = parse_spec(words).unwrap();
             if let (Some(ours), Some(sent)) = (&mut ours.rollback_config, &sent.rollback_config) {
@@ -158,15 +176,24 @@ mod tests {
                 "update and rollback configuration is not supported for jobs",
             ),
             ("--mode job img", "invalid value 'job' for '--mode"),
-            ("--max-concurrent 2 img", "max-concurrent can only be used with replicated-job mode"),
+            (
+                "--max-concurrent 2 img",
+                "max-concurrent can only be used with replicated-job mode",
+            ),
             ("--entrypoint 'a img", "a quote is not closed"),
             ("-p 70000:80 img", "invalid port"),
             ("--limit-memory lots img", "invalid size"),
             ("--restart-delay soon img", "invalid duration"),
-            ("--placement-pref node.labels.a img", "invalid placement preference"),
+            (
+                "--placement-pref node.labels.a img",
+                "invalid placement preference",
+            ),
             ("--mount type=bind,source=/a img", "target is required"),
             ("--secret target=s img", "source is required"),
-            ("--no-healthcheck --health-cmd true img", "--no-healthcheck conflicts"),
+            (
+                "--no-healthcheck --health-cmd true img",
+                "--no-healthcheck conflicts",
+            ),
             ("--log-opt max-size=1m img", "--log-driver"),
             ("--nonsense img", "unexpected argument '--nonsense'"),
             ("-e =x img", "invalid environment variable"),
@@ -179,12 +206,18 @@ mod tests {
 
     #[test]
     fn short_flag_takes_attached_value() {
-        assert_eq!(parse_spec("-p=80:80 -eA=b img").unwrap(), parse_spec("-p 80:80 -e A=b img").unwrap());
+        assert_eq!(
+            parse_spec("-p=80:80 -eA=b img").unwrap(),
+            parse_spec("-p 80:80 -e A=b img").unwrap()
+        );
     }
 
     #[test]
     fn arguments_after_image_go_to_container() {
         let spec = parse_spec("--name web mesh/whoami:1 --start-delay 5s -v").unwrap();
-        assert_eq!(spec.task_template.container_spec.unwrap().args, ["--start-delay", "5s", "-v"]);
+        assert_eq!(
+            spec.task_template.container_spec.unwrap().args,
+            ["--start-delay", "5s", "-v"]
+        );
     }
 }

@@ -102,7 +102,8 @@ impl SpecFlags {
         spec.rollback_config = self.rollback.apply(spec.rollback_config.take());
         match self.update_canary.as_deref() {
             Some("off" | "100%") => {
-                spec.labels.retain(|key, _| key != UPDATE_CANARY && key != UPDATE_CANARY_AUTO);
+                spec.labels
+                    .retain(|key, _| key != UPDATE_CANARY && key != UPDATE_CANARY_AUTO);
             }
             Some(share) => drop(spec.labels.insert(UPDATE_CANARY.to_owned(), share.to_owned())),
             None => {}
@@ -112,7 +113,8 @@ impl SpecFlags {
             Some(false) => drop(spec.labels.remove(UPDATE_CANARY_AUTO)),
             None => {}
         }
-        spec.labels.extend(self.policy.clone().map(|mode| (POLICY.to_owned(), mode)));
+        spec.labels
+            .extend(self.policy.clone().map(|mode| (POLICY.to_owned(), mode)));
         if let Some(mode) = &self.endpoint_mode {
             spec.endpoint_spec.get_or_insert_default().mode.clone_from(mode);
         }

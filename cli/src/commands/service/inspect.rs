@@ -36,7 +36,10 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
         return inspect("services", "service", services, format, client, output).await;
     }
     let networks = client.networks(&Filters::default()).await?;
-    let names: BTreeMap<_, _> = networks.into_iter().map(|network| (network.id, network.name)).collect();
+    let names: BTreeMap<_, _> = networks
+        .into_iter()
+        .map(|network| (network.id, network.name))
+        .collect();
     let mut failed = false;
     for name in &args.services {
         match client.service_with_defaults(name).await {
@@ -48,5 +51,9 @@ pub async fn run(args: &InspectArgs, client: &Client, output: &mut Output) -> Re
             Err(error) => return Err(error),
         }
     }
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }

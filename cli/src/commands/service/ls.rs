@@ -31,7 +31,9 @@ const FIELDS: &[(&str, &str)] = &[
     ("LastRun", "LAST RUN"),
 ];
 
-const COLUMNS: &[&str] = &["ID", "Name", "Mode", "Replicas", "Image", "Ports", "NextRun", "LastRun"];
+const COLUMNS: &[&str] = &[
+    "ID", "Name", "Mode", "Replicas", "Image", "Ports", "NextRun", "LastRun",
+];
 
 /// Number of leading [`FIELDS`] that Docker has. The others appear only in a list with a scheduled job.
 const DOCKER_FIELDS: usize = 6;
@@ -47,8 +49,11 @@ pub fn list_services(services: Vec<Service>, args: &ListArgs, output: &mut Outpu
 }
 
 fn listing(services: Vec<Service>, args: &ListArgs) -> Listing<'static> {
-    let count =
-        if services.iter().any(|it| it.schedule_status.is_some()) { FIELDS.len() } else { DOCKER_FIELDS };
+    let count = if services.iter().any(|it| it.schedule_status.is_some()) {
+        FIELDS.len()
+    } else {
+        DOCKER_FIELDS
+    };
     let fields = &FIELDS[..count];
     // Sort the rows instead of the services, because a `Service` is large and expensive to move.
     let mut rows: Vec<(String, Row)> = services
@@ -57,16 +62,27 @@ fn listing(services: Vec<Service>, args: &ListArgs) -> Listing<'static> {
         .collect();
     rows.sort_by(|(one, _), (other, _)| natural_order(one, other));
     let rows = rows.into_iter().map(|(_, row)| row).collect();
-    Listing { fields, columns: &COLUMNS[..count], rows }
+    Listing {
+        fields,
+        columns: &COLUMNS[..count],
+        rows,
+    }
 }
 
 fn row(service: &Service, fields: &[(&'static str, &'static str)], args: &ListArgs) -> Row {
     let spec = &service.spec;
-    let (schedule, now) = (service.schedule_status.as_ref(), jiff::Timestamp::now().as_second());
+    let (schedule, now) = (
+        service.schedule_status.as_ref(),
+        jiff::Timestamp::now().as_second(),
+    );
     Row::new(
         fields,
         [
-            if args.no_trunc { service.id.clone() } else { short_id(&service.id) },
+            if args.no_trunc {
+                service.id.clone()
+            } else {
+                short_id(&service.id)
+            },
             spec.name.clone(),
             mode_name(spec.mode.as_ref()).to_owned(),
             replicas(service),
@@ -81,8 +97,13 @@ fn row(service: &Service, fields: &[(&'static str, &'static str)], args: &ListAr
 fn mode_name(mode: Option<&ServiceMode>) -> &'static str {
     match mode {
         Some(ServiceMode { global: Some(_), .. }) => "global",
-        Some(ServiceMode { replicated_job: Some(_), .. }) => "replicated job",
-        Some(ServiceMode { global_job: Some(_), .. }) => "global job",
+        Some(ServiceMode {
+            replicated_job: Some(_),
+            ..
+        }) => "replicated job",
+        Some(ServiceMode {
+            global_job: Some(_), ..
+        }) => "global job",
         _ => "replicated",
     }
 }
@@ -97,12 +118,20 @@ fn replicas(service: &Service) -> String {
         _ if service.schedule_status.as_ref().is_some_and(|it| !it.running) => {
             format!("{}/0", status.running_tasks)
         }
-        Some(ServiceMode { replicated_job: Some(job), .. }) => {
-            format!("{counts} ({done}/{} completed)", job.total_completions.unwrap_or(1))
+        Some(ServiceMode {
+            replicated_job: Some(job),
+            ..
+        }) => {
+            format!(
+                "{counts} ({done}/{} completed)",
+                job.total_completions.unwrap_or(1)
+            )
         }
         // For a global job, `desired_tasks` excludes the completed tasks. Add them to get the job's total number of
         // tasks.
-        Some(ServiceMode { global_job: Some(_), .. }) => {
+        Some(ServiceMode {
+            global_job: Some(_), ..
+        }) => {
             format!("{counts} ({done}/{} completed)", status.desired_tasks + done)
         }
         Some(ServiceMode { global: Some(_), .. }) => counts,
@@ -116,14 +145,22 @@ fn replicas(service: &Service) -> String {
 
 /// Formats the PORTS column. The ports that are published only on the loopback interface come last.
 fn ports_column(service: &Service) -> String {
-    let (private, public): (Vec<_>, Vec<_>) =
-        service.endpoint.ports.iter().cloned().partition(|port| service.spec.is_loopback_only(port));
+    let (private, public): (Vec<_>, Vec<_>) = service
+        .endpoint
+        .ports
+        .iter()
+        .cloned()
+        .partition(|port| service.spec.is_loopback_only(port));
     let parts = [
         service.spec.describe_routes().join(", "),
         ports(&public),
         ports(&private).replace('*', "127.0.0.1"),
     ];
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+    parts
+        .into_iter()
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Formats ports as Docker does. Consecutive ports are merged into ranges, and host-mode ports are omitted.
@@ -178,9 +215,18 @@ impl Range {
 
     fn to_text(&self) -> String {
         let span = |(first, last): (u32, u32)| {
-            if first == last { first.to_string() } else { format!("{first}-{last}") }
+            if first == last {
+                first.to_string()
+            } else {
+                format!("{first}-{last}")
+            }
         };
-        format!("*:{}->{}/{}", span(self.published), span(self.target), self.protocol)
+        format!(
+            "*:{}->{}/{}",
+            span(self.published),
+            span(self.target),
+            self.protocol
+        )
     }
 }
 
@@ -216,7 +262,10 @@ mod tests {
         let service = |name: &str| format!(r#"{{"ID":"{name}id","Spec":{{"Name":"{name}"}}}}"#);
         let services = format!("[{}]", ["n10", "n2", "n1"].map(service).join(","));
         let services: Vec<Service> = decode(services.as_bytes()).unwrap();
-        let args = ListArgs { quiet: true, ..ListArgs::default() };
+        let args = ListArgs {
+            quiet: true,
+            ..ListArgs::default()
+        };
         assert_eq!(
             captured(|output| listing(services, &ListArgs::default()).show(&args, output)),
             "n1id\nn2id\nn10id\n"
@@ -230,8 +279,10 @@ mod tests {
             "CompletedTasks":3}},{"Spec":{"Name":"once","Mode":{"GlobalJob":{}}},"ServiceStatus":{"RunningTasks":1,
             "DesiredTasks":2,"CompletedTasks":1}}]"#;
         let jobs: Vec<Service> = decode(jobs.as_bytes()).unwrap();
-        let cells: Vec<_> =
-            jobs.iter().map(|job| (mode_name(job.spec.mode.as_ref()), replicas(job))).collect();
+        let cells: Vec<_> = jobs
+            .iter()
+            .map(|job| (mode_name(job.spec.mode.as_ref()), replicas(job)))
+            .collect();
         assert_eq!(
             cells,
             [
@@ -261,6 +312,9 @@ mod tests {
             text(&[(80, 80, "tcp"), (81, 81, "tcp"), (82, 80, "tcp")]),
             "*:80-81->80-81/tcp, *:82->80/tcp"
         );
-        assert_eq!(text(&[(80, 80, "tcp"), (82, 82, "tcp")]), "*:80->80/tcp, *:82->82/tcp");
+        assert_eq!(
+            text(&[(80, 80, "tcp"), (82, 82, "tcp")]),
+            "*:80->80/tcp, *:82->82/tcp"
+        );
     }
 }

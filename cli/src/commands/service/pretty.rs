@@ -34,7 +34,11 @@ pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Times
     let task = &spec.task_template;
     page.placement(task.placement.as_ref());
     page.update_config("UpdateConfig:", "Update order:", spec.update_config.as_ref());
-    page.update_config("RollbackConfig:", "Rollback order:", spec.rollback_config.as_ref());
+    page.update_config(
+        "RollbackConfig:",
+        "Rollback order:",
+        spec.rollback_config.as_ref(),
+    );
     page.container(task.container_spec.as_ref());
     if let Some(container) = &task.container_spec {
         page.privileges(container);
@@ -44,8 +48,20 @@ pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Times
     page.log_driver(task.log_driver.as_ref());
     page.resources(task);
     page.endpoint(task, &service.endpoint, networks);
-    page.section("Routes:", service.spec.describe_routes().iter().map(|route| format!(" {route}")));
-    let options = [("Protocol:", PROTOCOL), ("Retry:\t", RETRY), ("Timeout:", TIMEOUT)].into_iter();
+    page.section(
+        "Routes:",
+        service
+            .spec
+            .describe_routes()
+            .iter()
+            .map(|route| format!(" {route}")),
+    );
+    let options = [
+        ("Protocol:", PROTOCOL),
+        ("Retry:\t", RETRY),
+        ("Timeout:", TIMEOUT),
+    ]
+    .into_iter();
     page.section(
         "Requests:",
         options.filter_map(|(name, key)| Some(format!(" {name}\t{}", spec.labels.get(key)?))),
@@ -74,7 +90,10 @@ impl Page {
     }
 
     fn pairs(&mut self, heading: &str, pairs: &BTreeMap<String, String>) {
-        self.section(heading, pairs.iter().map(|(key, value)| format!(" {key}={value}")));
+        self.section(
+            heading,
+            pairs.iter().map(|(key, value)| format!(" {key}={value}")),
+        );
     }
 
     fn mode(&mut self, mode: Option<&ServiceMode>) {
@@ -85,7 +104,10 @@ impl Page {
         } else if let Some(job) = mode.replicated_job {
             self.line("Service Mode:\tReplicated Job");
             self.line(&format!(" Max Concurrent:\t{}", job.max_concurrent.unwrap_or(1)));
-            self.line(&format!(" Total Completions:\t{}", job.total_completions.unwrap_or(1)));
+            self.line(&format!(
+                " Total Completions:\t{}",
+                job.total_completions.unwrap_or(1)
+            ));
         } else if mode.global_job.is_some() {
             self.line("Service Mode:\tGlobal Job");
         } else {
@@ -95,7 +117,10 @@ impl Page {
 
     fn schedule(&mut self, status: &ScheduleStatus, now: Timestamp) {
         self.line("ScheduleStatus:");
-        self.line(&format!(" Next Run:\t{}", status.next_run.as_deref().unwrap_or("not scheduled")));
+        self.line(&format!(
+            " Next Run:\t{}",
+            status.next_run.as_deref().unwrap_or("not scheduled")
+        ));
         self.line(&format!(" Last Run:\t{}", status.describe_last(now.as_second())));
         if let Some(error) = status.error() {
             self.line(&format!(" Error:\t\t{error}"));
@@ -117,14 +142,20 @@ impl Page {
     }
 
     fn update(&mut self, update: Option<&UpdateStatus>, now: Timestamp) {
-        let Some(update) = update.filter(|update| !update.state.is_empty()) else { return };
+        let Some(update) = update.filter(|update| !update.state.is_empty()) else {
+            return;
+        };
         self.line("UpdateStatus:");
         self.line(&format!(" State:\t\t{}", update.state));
         if let Some(started) = &update.started_at {
             self.line(&format!(" Started:\t{}", since(started, now)));
         }
         // Show the completion time only for a completed update, not for a completed rollback.
-        if let Some(completed) = update.completed_at.as_ref().filter(|_| update.state == "completed") {
+        if let Some(completed) = update
+            .completed_at
+            .as_ref()
+            .filter(|_| update.state == "completed")
+        {
             self.line(&format!(" Completed:\t{}", since(completed, now)));
         }
         self.line(&format!(" Message:\t{}", update.message));
@@ -188,7 +219,10 @@ impl Page {
             self.line(&format!(" Init:\t\t{init}"));
         }
         self.healthcheck(container);
-        if let Some(grace) = container.stop_grace_period.filter(|grace| *grace != DEFAULT_STOP_GRACE_PERIOD) {
+        if let Some(grace) = container
+            .stop_grace_period
+            .filter(|grace| *grace != DEFAULT_STOP_GRACE_PERIOD)
+        {
             self.line(&format!(" StopGracePeriod: {}", go_duration(grace)));
         }
         if container.read_only {
@@ -202,7 +236,10 @@ impl Page {
         if summary.is_none() && check == Healthcheck::default() {
             return;
         }
-        self.line(&format!(" Healthcheck:\t{}", summary.as_deref().unwrap_or("(from the image)")));
+        self.line(&format!(
+            " Healthcheck:\t{}",
+            summary.as_deref().unwrap_or("(from the image)")
+        ));
         for (name, nanos) in [
             ("Interval", check.interval),
             ("Timeout", check.timeout),
@@ -221,24 +258,49 @@ impl Page {
     /// Appends the container's capabilities, sysctls and ulimits. Also appends the "Options" section, which lists
     /// the container's `mesh.*` labels.
     fn privileges(&mut self, container: &ContainerSpec) {
-        let capabilities = [("Add", &container.capability_add), ("Drop", &container.capability_drop)];
+        let capabilities = [
+            ("Add", &container.capability_add),
+            ("Drop", &container.capability_drop),
+        ];
         let capabilities = capabilities.into_iter().filter(|(_, names)| !names.is_empty());
         let capabilities = capabilities.map(|(what, names)| format!(" {what}: {}", names.join(", ")));
         self.section("Capabilities:", capabilities);
         let keys = ContainerValues::LABELS.iter().map(|label| label.key);
         let options = keys.filter(|key| *key != HEALTH_HTTP).filter_map(|label| {
             let value = container.labels.get(label)?;
-            Some(format!(" {label}={}", if value.starts_with('{') { "(custom profile)" } else { value }))
+            Some(format!(
+                " {label}={}",
+                if value.starts_with('{') {
+                    "(custom profile)"
+                } else {
+                    value
+                }
+            ))
         });
         self.section("Options:", options);
-        self.section("SysCtls:", container.sysctls.iter().map(|(name, value)| format!(" {name}: {value}")));
+        self.section(
+            "SysCtls:",
+            container
+                .sysctls
+                .iter()
+                .map(|(name, value)| format!(" {name}: {value}")),
+        );
         let limits = container.ulimits.iter();
-        self.section("Ulimits:", limits.map(|it| format!(" {}: {}:{}", it.name, it.soft, it.hard)));
+        self.section(
+            "Ulimits:",
+            limits.map(|it| format!(" {}: {}:{}", it.name, it.soft, it.hard)),
+        );
     }
 
     fn mounts(&mut self, mounts: &[Mount]) {
         let mounts = mounts.iter().map(|mount| {
-            let Mount { target, source, read_only, kind, .. } = mount;
+            let Mount {
+                target,
+                source,
+                read_only,
+                kind,
+                ..
+            } = mount;
             format!(" Target:\t{target}\n  Source:\t{source}\n  ReadOnly:\t{read_only}\n  Type:\t\t{kind}")
         });
         self.section("Mounts:", mounts);
@@ -250,14 +312,28 @@ impl Page {
         if !driver.name.is_empty() {
             self.line(&format!(" Name:\t\t{}", driver.name));
         }
-        let options = driver.options.iter().map(|(name, value)| format!("  {name}:       {value}"));
+        let options = driver
+            .options
+            .iter()
+            .map(|(name, value)| format!("  {name}:       {value}"));
         self.section(" LogOpts:", options);
     }
 
     fn files(&mut self, container: &ContainerSpec) {
-        let configs = container.configs.iter().flatten().map(|it| (it.file.as_ref(), &it.config_name));
-        let secrets = container.secrets.iter().flatten().map(|it| (it.file.as_ref(), &it.secret_name));
-        for (heading, files) in [("Configs:", configs.collect::<Vec<_>>()), ("Secrets:", secrets.collect())] {
+        let configs = container
+            .configs
+            .iter()
+            .flatten()
+            .map(|it| (it.file.as_ref(), &it.config_name));
+        let secrets = container
+            .secrets
+            .iter()
+            .flatten()
+            .map(|it| (it.file.as_ref(), &it.secret_name));
+        for (heading, files) in [
+            ("Configs:", configs.collect::<Vec<_>>()),
+            ("Secrets:", secrets.collect()),
+        ] {
             let files = files.into_iter().map(|(file, name)| {
                 let target = file.map(|file| file.name.as_str()).unwrap_or_default();
                 format!(" Target:\t{target}\n  Source:\t{name}")
@@ -274,16 +350,24 @@ impl Page {
     }
 
     fn amount(&mut self, heading: &str, amount: Option<&ResourceAmount>) {
-        let Some(amount) = amount.filter(|amount| **amount != ResourceAmount::default()) else { return };
+        let Some(amount) = amount.filter(|amount| **amount != ResourceAmount::default()) else {
+            return;
+        };
         self.line(heading);
         if amount.nano_cpus > 0 {
             let fraction = format!("{:09}", amount.nano_cpus % 1_000_000_000);
             let fraction = fraction.trim_end_matches('0');
             let point = if fraction.is_empty() { "" } else { "." };
-            self.line(&format!("  CPU:\t\t{}{point}{fraction}", amount.nano_cpus / 1_000_000_000));
+            self.line(&format!(
+                "  CPU:\t\t{}{point}{fraction}",
+                amount.nano_cpus / 1_000_000_000
+            ));
         }
         if amount.memory_bytes > 0 {
-            self.line(&format!("  Memory:\t{}", human_size(amount.memory_bytes.unsigned_abs())));
+            self.line(&format!(
+                "  Memory:\t{}",
+                human_size(amount.memory_bytes.unsigned_abs())
+            ));
         }
         if amount.pids > 0 {
             self.line(&format!("  PIDs:\t\t{}", amount.pids));
@@ -292,7 +376,12 @@ impl Page {
 
     fn endpoint(&mut self, task: &TaskSpec, endpoint: &Endpoint, networks: &BTreeMap<String, String>) {
         let name = |id: &String| networks.get(id).unwrap_or(id).clone();
-        let joined: Vec<_> = task.networks.iter().flatten().map(|network| name(&network.target)).collect();
+        let joined: Vec<_> = task
+            .networks
+            .iter()
+            .flatten()
+            .map(|network| name(&network.target))
+            .collect();
         if !joined.is_empty() {
             self.line(&format!("Networks: {}", joined.join(" ")));
         }

@@ -24,8 +24,14 @@ pub struct PromoteArgs {
 /// Continues the service's update past its canary, and waits for it unless `--detach` is set.
 pub async fn run(args: &PromoteArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = &args.service;
-    let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
-    client.http().post::<IgnoredAny>(&format!("/mesh/v1/services/{}/promote", service.id), &()).await?;
+    let service = client
+        .service(name)
+        .await
+        .map_err(|error| error.or_no_such("service", name))?;
+    client
+        .http()
+        .post::<IgnoredAny>(&format!("/mesh/v1/services/{}/promote", service.id), &())
+        .await?;
     output.line(name)?;
     wait_for_service(&ServiceChange::of(&service, name), args.wait, client, output).await
 }

@@ -47,5 +47,9 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
     for note in &notes {
         output.note(note);
     }
-    if missing { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if missing {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }

@@ -32,7 +32,13 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
     if names.is_empty() {
         let mut replicated = Filters::default();
         replicated.add("mode", "replicated");
-        for Service { spec, service_status, update_status, .. } in client.services(&replicated).await? {
+        for Service {
+            spec,
+            service_status,
+            update_status,
+            ..
+        } in client.services(&replicated).await?
+        {
             // The command would wait for ever for a service that cannot converge.
             if update_status.is_some_and(|it| !it.state.ends_with("completed")) {
                 output.note(&format!("skipping {}: its update is not finished", spec.name));
@@ -45,16 +51,26 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
         names.sort();
     }
     for name in &names {
-        let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
+        let service = client
+            .service(name)
+            .await
+            .map_err(|error| error.or_no_such("service", name))?;
         match client.rebalance_service(&service.id, args.parallelism).await {
-            Err(CliError::Daemon { status: 400 | 409, message, .. }) if args.services.is_empty() => {
+            Err(CliError::Daemon {
+                status: 400 | 409,
+                message,
+                ..
+            }) if args.services.is_empty() => {
                 output.note(&format!("skipping {name}: {message}"));
                 continue;
             }
             started => started?,
         }
         output.line(name)?;
-        let change = ServiceChange { rebalance: true, ..ServiceChange::of(&service, name) };
+        let change = ServiceChange {
+            rebalance: true,
+            ..ServiceChange::of(&service, name)
+        };
         if !args.wait.detach {
             // Do not use `wait_for_service` here. It returns `Ok` after Ctrl-C, so the loop would continue with the
             // next service.

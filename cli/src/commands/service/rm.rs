@@ -22,7 +22,10 @@ pub struct RmArgs {
 /// Removes the services, then waits up to two seconds for every node to apply the removal to its load balancer and DNS.
 pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let removed = for_each(&args.services, output, |name| async move {
-        client.remove_service(name).await.map_err(|error| error.or_no_such("service", name))
+        client
+            .remove_service(name)
+            .await
+            .map_err(|error| error.or_no_such("service", name))
     })
     .await;
     let converged = wait_converged(client, output).await;

@@ -22,7 +22,10 @@ pub struct RollbackArgs {
 /// Rolls a service back to its previous spec.
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = &args.service;
-    let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
+    let service = client
+        .service(name)
+        .await
+        .map_err(|error| error.or_no_such("service", name))?;
     roll_back(&service, name, args.wait, false, client, output).await
 }
 
@@ -36,12 +39,16 @@ pub async fn roll_back(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    for warning in
-        client.roll_back_service(&service.id, service.version.index, &service.spec, no_resolve).await?
+    for warning in client
+        .roll_back_service(&service.id, service.version.index, &service.spec, no_resolve)
+        .await?
     {
         output.note(&warning);
     }
     output.line(name)?;
-    let change = ServiceChange { rollback: true, ..ServiceChange::of(service, name) };
+    let change = ServiceChange {
+        rollback: true,
+        ..ServiceChange::of(service, name)
+    };
     wait_for_service(&change, flags, client, output).await
 }

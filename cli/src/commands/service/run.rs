@@ -26,13 +26,28 @@ pub struct RunArgs {
 /// Starts a run of a job. Unless `--detach` is set, then waits for the run, and fails if the run does.
 pub async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = &args.service;
-    let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
+    let service = client
+        .service(name)
+        .await
+        .map_err(|error| error.or_no_such("service", name))?;
     let run = client.run_job(&service.id).await?.job_iteration.index;
     output.line(name)?;
     if args.detach {
         return Ok(());
     }
-    let change = ServiceChange { run: Some(run), ..ServiceChange::of(&service, name) };
+    let change = ServiceChange {
+        run: Some(run),
+        ..ServiceChange::of(&service, name)
+    };
     // `wait_for_service` succeeds after Ctrl-C, which a script would mistake for a successful run.
-    follow(&[change], WaitFlags { quiet: args.quiet, ..WaitFlags::default() }, client, output).await
+    follow(
+        &[change],
+        WaitFlags {
+            quiet: args.quiet,
+            ..WaitFlags::default()
+        },
+        client,
+        output,
+    )
+    .await
 }

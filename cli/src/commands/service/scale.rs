@@ -26,7 +26,9 @@ fn target(text: &str) -> Result<(String, u64), String> {
         .split_once('=')
         .filter(|(name, _)| !name.is_empty())
         .ok_or_else(|| format!("invalid scale specifier '{text}': expected SERVICE=REPLICAS"))?;
-    let number = number.parse().map_err(|_| format!("invalid replicas value {number}: expected a number"))?;
+    let number = number
+        .parse()
+        .map_err(|_| format!("invalid replicas value {number}: expected a number"))?;
     Ok((name.to_owned(), number))
 }
 
@@ -44,15 +46,25 @@ pub async fn run(args: &ScaleArgs, client: &Client, output: &mut Output) -> Resu
             Err(error) => failed |= report(name, error, output)?,
         }
     }
-    let changes: Vec<_> = scaled.iter().map(|(service, name)| ServiceChange::of(service, name)).collect();
+    let changes: Vec<_> = scaled
+        .iter()
+        .map(|(service, name)| ServiceChange::of(service, name))
+        .collect();
     wait_for_services(&changes, args.wait, client, output).await?;
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Prints the error from scaling the service `name`, and returns `Ok(true)` to mark the command as failed. Returns
 /// connection errors as `Err` instead, because they would affect the remaining services too.
 fn report(name: &str, error: CliError, output: &mut Output) -> Result<bool, CliError> {
-    if matches!(error, CliError::Unreachable { .. } | CliError::ConnectionLost { .. }) {
+    if matches!(
+        error,
+        CliError::Unreachable { .. } | CliError::ConnectionLost { .. }
+    ) {
         return Err(error);
     }
     output.note(&format!("{name}: {error}"));
@@ -61,11 +73,20 @@ fn report(name: &str, error: CliError, output: &mut Output) -> Result<bool, CliE
 
 /// Scales one service and returns its state from before the update.
 async fn scale(name: &str, replicas: u64, client: &Client, output: &mut Output) -> Result<Service, CliError> {
-    let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
+    let service = client
+        .service(name)
+        .await
+        .map_err(|error| error.or_no_such("service", name))?;
     let mut spec = service.spec.clone();
     set_replicas(spec.mode.get_or_insert_default(), replicas, "scale")?;
-    for warning in
-        client.update_service(&service.id, service.version.index, &spec, &ImageOptions::default()).await?
+    for warning in client
+        .update_service(
+            &service.id,
+            service.version.index,
+            &spec,
+            &ImageOptions::default(),
+        )
+        .await?
     {
         output.note(&warning);
     }

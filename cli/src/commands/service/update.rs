@@ -64,22 +64,33 @@ pub struct UpdateArgs {
 /// Updates or rolls back the service, and waits for it to converge unless `--detach` is set.
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = &args.service;
-    let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
+    let service = client
+        .service(name)
+        .await
+        .map_err(|error| error.or_no_such("service", name))?;
     let mut spec = service.spec.clone();
     apply(args, &mut spec, &network_ids(args, client).await?)?;
     args.secrets_configs.apply(&mut spec, client).await?;
-    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec)? };
+    let image = ImageOptions {
+        refresh: args.image.is_some(),
+        ..args.spec.image_options(&spec)?
+    };
     if args.rollback {
         return if spec == service.spec {
             rollback::roll_back(&service, name, args.wait, image.no_resolve, client, output).await
         } else {
-            Err(CliError::Usage("other flags may not be combined with --rollback".to_owned()))
+            Err(CliError::Usage(
+                "other flags may not be combined with --rollback".to_owned(),
+            ))
         };
     }
     if args.confirm_opening {
-        spec.labels.insert(CONFIRM_OPENING.to_owned(), service.version.index.to_string());
+        spec.labels
+            .insert(CONFIRM_OPENING.to_owned(), service.version.index.to_string());
     }
-    let updated = client.update_service(&service.id, service.version.index, &spec, &image).await?;
+    let updated = client
+        .update_service(&service.id, service.version.index, &spec, &image)
+        .await?;
     for warning in &updated {
         output.note(warning);
     }
@@ -126,7 +137,8 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     if let Some(list) = spec.labels.remove(LOOPBACK_PORTS) {
         let is_kept = |entry: &&str| !removed.contains(entry.trim().trim_end_matches("/tcp"));
         let kept: Vec<_> = list.split(',').filter(is_kept).collect();
-        spec.labels.extend((!kept.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), kept.join(","))));
+        spec.labels
+            .extend((!kept.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), kept.join(","))));
     }
     Ok(())
 }
@@ -135,7 +147,13 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
 fn published(spec: &ServiceSpec) -> BTreeSet<String> {
     let ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);
     ports
-        .map(|it| format!("{}{}", it.published_port, if it.protocol == "udp" { "/udp" } else { "" }))
+        .map(|it| {
+            format!(
+                "{}{}",
+                it.published_port,
+                if it.protocol == "udp" { "/udp" } else { "" }
+            )
+        })
         .collect()
 }
 
@@ -163,7 +181,10 @@ mod tests {
             "EndpointSpec":{"Mode":"vip","Ports":[{"TargetPort":80,"PublishedPort":8080,"Protocol":"tcp",
             "PublishMode":"ingress"}]}}"#;
         let mut spec = decode(spec.as_bytes()).unwrap();
-        let words = ["update"].into_iter().chain(words.split_whitespace()).chain(["web"]);
+        let words = ["update"]
+            .into_iter()
+            .chain(words.split_whitespace())
+            .chain(["web"]);
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
         let networks =
             [("back", "n1id"), ("front", "n2id")].map(|(name, id)| (name.to_owned(), id.to_owned()));
@@ -175,7 +196,11 @@ mod tests {
     fn removed_port_leaves_list_of_loopback_ports() {
         let label = "--label-add mesh.loopback-ports=8080/tcp";
         assert_eq!(changed(label).labels[LOOPBACK_PORTS], "8080/tcp");
-        assert!(!changed(&format!("{label} --publish-rm 80")).labels.contains_key(LOOPBACK_PORTS));
+        assert!(
+            !changed(&format!("{label} --publish-rm 80"))
+                .labels
+                .contains_key(LOOPBACK_PORTS)
+        );
     }
 
     #[test]
@@ -183,18 +208,30 @@ mod tests {
         let mut spec = changed(
             "--publish-add a.test:80/https --publish-add B.test/http/:81/https --publish-add a.test:80/http",
         );
-        assert_eq!(spec.describe_routes(), ["a.test->80/http+https", "b.test/http->81/https"]);
+        assert_eq!(
+            spec.describe_routes(),
+            ["a.test->80/http+https", "b.test/http->81/https"]
+        );
         let mut update = |flag: &str| {
             let line = Line::try_parse_from(["update", flag, "web"]).unwrap();
-            apply(&line.args, &mut spec, &NetworkIds::new()).ok().map(|()| spec.describe_routes().join(" "))
+            apply(&line.args, &mut spec, &NetworkIds::new())
+                .ok()
+                .map(|()| spec.describe_routes().join(" "))
         };
         for missed in ["b.test/https", "a.test:81/https", "81"] {
             assert_eq!(update(&format!("--publish-rm={missed}")), None);
         }
         update("--publish-rm=a.test:80/http").unwrap();
         update("--publish-rm=b.test/http/https").unwrap();
-        assert_eq!(update("--publish-add=a.test:90/https").unwrap(), "a.test->90/https");
-        assert!(try_changed("--publish-add a.test:80").unwrap_err().contains("HOST[/PATH]:PORT/https"));
+        assert_eq!(
+            update("--publish-add=a.test:90/https").unwrap(),
+            "a.test->90/https"
+        );
+        assert!(
+            try_changed("--publish-add a.test:80")
+                .unwrap_err()
+                .contains("HOST[/PATH]:PORT/https")
+        );
     }
 
     #[test]
@@ -216,12 +253,20 @@ mod tests {
         );
         let task = spec.task_template;
         let container = task.container_spec.unwrap();
-        assert_eq!((container.image.as_str(), container.env), ("y", vec!["B=9".to_owned()]));
+        assert_eq!(
+            (container.image.as_str(), container.env),
+            ("y", vec!["B=9".to_owned()])
+        );
         assert_eq!(task.force_update, 1);
         assert!(task.placement.unwrap().constraints.is_empty());
         assert_eq!(task.resources.unwrap().limits.unwrap().memory_bytes, 64 << 20);
-        let ports: Vec<_> =
-            spec.endpoint_spec.unwrap().ports.iter().map(|port| port.published_port).collect();
+        let ports: Vec<_> = spec
+            .endpoint_spec
+            .unwrap()
+            .ports
+            .iter()
+            .map(|port| port.published_port)
+            .collect();
         assert_eq!(ports, [81]);
     }
 
@@ -232,7 +277,13 @@ mod tests {
              --placement-pref-rm spread=node.labels.a --placement-pref-add spread=node.labels.b --network-rm back \
              --network-add name=front,alias=web --publish-rm 80 --publish-add 53:53/udp",
         );
-        let ports: Vec<_> = spec.endpoint_spec.unwrap().ports.iter().map(|port| port.target_port).collect();
+        let ports: Vec<_> = spec
+            .endpoint_spec
+            .unwrap()
+            .ports
+            .iter()
+            .map(|port| port.target_port)
+            .collect();
         assert_eq!(ports, [53]);
         let task = spec.task_template;
         assert_eq!(task.container_spec.unwrap().labels["x"], "1");
@@ -243,20 +294,32 @@ mod tests {
         assert_eq!(labels[0].spread_descriptor, "node.labels.b");
         let networks: Vec<_> = task.networks.unwrap().into_iter().map(|one| one.target).collect();
         assert_eq!(networks, ["front"]);
-        assert_eq!(changed("--publish-rm 80/udp").endpoint_spec, changed("").endpoint_spec);
+        assert_eq!(
+            changed("--publish-rm 80/udp").endpoint_spec,
+            changed("").endpoint_spec
+        );
         assert_eq!(changed("--container-label-rm none --env-rm none"), changed(""));
     }
 
     #[test]
     fn update_rejects_invalid_flags() {
         for (words, reason) in [
-            ("--network-add back", "service is already attached to network back"),
-            ("--max-concurrent 2", "max-concurrent can only be used with replicated-job mode"),
+            (
+                "--network-add back",
+                "service is already attached to network back",
+            ),
+            (
+                "--max-concurrent 2",
+                "max-concurrent can only be used with replicated-job mode",
+            ),
             ("--publish-rm 0", "invalid port"),
             ("--env x=1", "unexpected argument '--env'"),
             ("-l x=1", "unexpected argument '-l'"),
             ("--env-add =x", "invalid environment variable"),
-            ("--mount type=bind,source=/a,target=/b", "unexpected argument '--mount'"),
+            (
+                "--mount type=bind,source=/a,target=/b",
+                "unexpected argument '--mount'",
+            ),
             ("--isolation hyperv", "--isolation is not supported"),
         ] {
             let message = try_changed(words).expect_err(words);
@@ -270,14 +333,20 @@ mod tests {
         let words = "--mount-add source=a,target=/a --host-add db:192.0.2.1 --dns-add 192.0.2.2 --sysctl-add net.a=1 \
                      --ulimit-add nofile=5 --group-add web --cap-add net_admin --init --tty --oom-score-adj 7";
         let made = container(words);
-        assert_eq!((made.mounts[0].target.as_str(), made.hosts[0].as_str()), ("/a", "192.0.2.1 db"));
+        assert_eq!(
+            (made.mounts[0].target.as_str(), made.hosts[0].as_str()),
+            ("/a", "192.0.2.1 db")
+        );
         assert_eq!(
             (made.capability_add[0].as_str(), made.init, made.tty),
             ("CAP_NET_ADMIN", Some(true), true)
         );
         let line = "--mount-rm /a --host-rm db:192.0.2.1 --dns-rm 192.0.2.2 --sysctl-rm net.a --ulimit-rm nofile \
                     --group-rm web --cap-drop CAP_NET_ADMIN --init=false --tty=false --oom-score-adj 0";
-        let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["web"]);
+        let words = ["update"]
+            .into_iter()
+            .chain(line.split_whitespace())
+            .chain(["web"]);
         let line = Line::try_parse_from(words).unwrap();
         let mut spec = changed("");
         spec.task_template.container_spec = Some(made);
@@ -287,7 +356,10 @@ mod tests {
         assert!(left.sysctls.is_empty() && left.groups.is_empty());
         assert!(left.dns_config.is_none_or(|dns| dns.nameservers.is_empty()));
         assert_eq!((left.init, left.oom_score_adj), (Some(false), 0));
-        assert_eq!((left.capability_add.len(), left.capability_drop.len(), left.tty), (0, 1, false));
+        assert_eq!(
+            (left.capability_add.len(), left.capability_drop.len(), left.tty),
+            (0, 1, false)
+        );
     }
 
     #[test]
@@ -339,8 +411,12 @@ mod tests {
         assert_eq!(labels(&spec), expected);
         let line = "update --privileged=false --shm-size 0 --device-rm /dev/a --device-rm /dev/c \
                     --security-opt-rm no-new-privileges --security-opt-rm seccomp web";
-        apply(&Line::try_parse_from(line.split_whitespace()).unwrap().args, &mut spec, &NetworkIds::new())
-            .unwrap();
+        apply(
+            &Line::try_parse_from(line.split_whitespace()).unwrap().args,
+            &mut spec,
+            &NetworkIds::new(),
+        )
+        .unwrap();
         assert_eq!(labels(&spec), serde_json::json!({}));
     }
 }

@@ -36,7 +36,11 @@ pub struct ServiceChange<'a> {
 impl<'a> ServiceChange<'a> {
     /// Creates a `ServiceChange` for a service that has never been updated, such as a new service.
     pub fn new(id: &'a str, name: &'a str) -> Self {
-        Self { id, name, ..Self::default() }
+        Self {
+            id,
+            name,
+            ..Self::default()
+        }
     }
 
     /// Describes a change to an existing service. `before` is the service as it was before the change.
@@ -84,7 +88,10 @@ pub async fn wait_for_services(
     interrupted?;
     let names: Vec<_> = changes.iter().map(ServiceChange::service_name).collect();
     output.note("Operation continuing in background.");
-    output.note(&format!("Use `meshctl service ps {}` to check progress.", names.join(" ")));
+    output.note(&format!(
+        "Use `meshctl service ps {}` to check progress.",
+        names.join(" ")
+    ));
     Ok(())
 }
 
@@ -98,13 +105,19 @@ pub async fn follow(
     let mut verdicts = Vec::new();
     for change in changes {
         let name = change.service_name();
-        let prefix = if changes.len() == 1 { String::new() } else { format!("{name}: ") };
+        let prefix = if changes.len() == 1 {
+            String::new()
+        } else {
+            format!("{name}: ")
+        };
         let rollout = show_progress(change, &prefix, flags, client, output).await;
         let rollout = rollout.map_err(|error| error.or_no_such("service", name))?;
         if rollout.state == RolloutState::Failed {
             report_failure(&rollout, &prefix, client, output).await;
         } else if rollout.is_rollback && !change.rollback {
-            output.note(&format!("{prefix}service rolled back: another command has undone this change"));
+            output.note(&format!(
+                "{prefix}service rolled back: another command has undone this change"
+            ));
         } else {
             verdicts.push(prefix + &rollout.message);
         }
@@ -112,8 +125,15 @@ pub async fn follow(
     if !verdicts.is_empty() {
         wait_converged(client, output).await?;
     }
-    verdicts.iter().filter(|_| !flags.quiet).for_each(|line| output.note(line));
-    if verdicts.len() == changes.len() { Ok(()) } else { Err(CliError::AlreadyReported) }
+    verdicts
+        .iter()
+        .filter(|_| !flags.quiet)
+        .for_each(|line| output.note(line));
+    if verdicts.len() == changes.len() {
+        Ok(())
+    } else {
+        Err(CliError::AlreadyReported)
+    }
 }
 
 /// Returns the final status of the rollout. Without `--monitor`, it has ended as soon as the tasks run.
@@ -139,7 +159,11 @@ async fn show_progress(
         summary
             .extend(is_monitoring.then(|| "verify: Waiting to verify that tasks are stable...".to_owned()));
         progress.show(
-            &ProgressView { summary, tasks: rollout.replicas.clone(), rolling_back: rollout.is_rollback },
+            &ProgressView {
+                summary,
+                tasks: rollout.replicas.clone(),
+                rolling_back: rollout.is_rollback,
+            },
             output,
         );
         warnings.extend(rollout.warnings.iter().cloned());
@@ -161,7 +185,10 @@ pub async fn report_failure(rollout: &Rollout, prefix: &str, client: &Client, ou
         }
     }
     let separator = if rollout.error.is_empty() { "" } else { ": " };
-    output.note(&format!("{prefix}{}{separator}{}", rollout.message, rollout.error));
+    output.note(&format!(
+        "{prefix}{}{separator}{}",
+        rollout.message, rollout.error
+    ));
 }
 
 #[cfg(test)]
@@ -170,7 +197,10 @@ mod tests {
 
     #[test]
     fn change_starts_after_earlier_kills() {
-        let before = Service { last_kill_index: 9, ..Service::default() };
+        let before = Service {
+            last_kill_index: 9,
+            ..Service::default()
+        };
         assert_eq!(ServiceChange::of(&before, "web").previous_version, 9);
     }
 }

@@ -36,8 +36,10 @@ impl BuiltImage {
         if self.names.contains(&name) {
             *image = format!("{name}@{}", self.archive.id);
             let architecture = self.archive.architecture.clone();
-            task.placement.get_or_insert_default().platforms =
-                vec![Platform { architecture, os: "linux".to_owned() }];
+            task.placement.get_or_insert_default().platforms = vec![Platform {
+                architecture,
+                os: "linux".to_owned(),
+            }];
         }
     }
 }
@@ -57,10 +59,14 @@ pub async fn build_images(
         return Ok(Vec::new());
     }
     let nodes = client.nodes(&Filters::default()).await?;
-    let names = nodes.iter().map(|node| architecture(&node.description.platform.architecture));
+    let names = nodes
+        .iter()
+        .map(|node| architecture(&node.description.platform.architecture));
     let architectures = names.filter(|name| !name.is_empty()).collect();
-    let platforms =
-        builds.iter().map(|build| platform(build, &architectures)).collect::<Result<Vec<_>, _>>()?;
+    let platforms = builds
+        .iter()
+        .map(|build| platform(build, &architectures))
+        .collect::<Result<Vec<_>, _>>()?;
     let builder = Builder::find(tool, quiet).await?;
     let mut tagged = Vec::new();
     for name in builds.iter().flat_map(Build::names).filter(|_| !is_deployer) {
@@ -85,23 +91,42 @@ async fn run_builds(
     for (build, platform) in builds {
         let image = &build.image;
         if !builder.quiet {
-            output.note(&format!("Building image {image} for {platform} with {}", builder.tool.program()));
+            output.note(&format!(
+                "Building image {image} for {platform} with {}",
+                builder.tool.program()
+            ));
         }
         let failed = |reason: String| {
-            CliError::Failed(format!("cannot build image {image}: {reason}; nothing was deployed"))
+            CliError::Failed(format!(
+                "cannot build image {image}: {reason}; nothing was deployed"
+            ))
         };
-        let archive = builder.build(build, &platform).await.map_err(|error| failed(error.to_string()))?;
+        let archive = builder
+            .build(build, &platform)
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         if archive.architecture != architecture(&platform) {
-            return Err(failed(format!("the result is for {} instead of {platform}", archive.architecture)));
+            return Err(failed(format!(
+                "the result is for {} instead of {platform}",
+                archive.architecture
+            )));
         }
-        images.push(BuiltImage { names: build.names().cloned().collect(), archive });
+        images.push(BuiltImage {
+            names: build.names().cloned().collect(),
+            archive,
+        });
     }
     Ok(images)
 }
 
 /// Returns the name that images use for the architecture in `text`, such as `x86_64` or `linux/arm64/v8`.
 fn architecture(text: &str) -> &str {
-    match text.trim_start_matches("linux/").split('/').next().unwrap_or_default() {
+    match text
+        .trim_start_matches("linux/")
+        .split('/')
+        .next()
+        .unwrap_or_default()
+    {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
@@ -111,8 +136,16 @@ fn architecture(text: &str) -> &str {
 /// Returns the platform to build for. Fails unless `build` allows exactly one of the nodes' `architectures`.
 fn platform(build: &Build, architectures: &BTreeSet<&str>) -> Result<String, CliError> {
     let of_nodes: Vec<_> = architectures.iter().map(|name| format!("linux/{name}")).collect();
-    let allowed = if build.platforms.is_empty() { &of_nodes } else { &build.platforms };
-    match allowed.iter().filter(|it| architectures.contains(architecture(it))).collect::<Vec<_>>()[..] {
+    let allowed = if build.platforms.is_empty() {
+        &of_nodes
+    } else {
+        &build.platforms
+    };
+    match allowed
+        .iter()
+        .filter(|it| architectures.contains(architecture(it)))
+        .collect::<Vec<_>>()[..]
+    {
         [only] => Ok(only.clone()),
         _ => Err(CliError::Failed(format!(
             "cannot choose a platform for image {}; set the service's `platform` to one of the nodes' platforms: {}",
@@ -130,13 +163,19 @@ mod tests {
     fn platform_must_match_one_kind_of_node() {
         for (nodes, allowed, expected) in [
             (&["aarch64"][..], &[][..], Some("linux/arm64")),
-            (&["aarch64"], &["linux/amd64", "linux/arm64/v8"], Some("linux/arm64/v8")),
+            (
+                &["aarch64"],
+                &["linux/amd64", "linux/arm64/v8"],
+                Some("linux/arm64/v8"),
+            ),
             (&["aarch64", "x86_64"], &["linux/amd64"], Some("linux/amd64")),
             (&["aarch64", "x86_64"], &[], None),
             (&["x86_64"], &["linux/arm64", "windows/amd64"], None),
         ] {
-            let build =
-                Build { platforms: allowed.iter().map(ToString::to_string).collect(), ..Build::default() };
+            let build = Build {
+                platforms: allowed.iter().map(ToString::to_string).collect(),
+                ..Build::default()
+            };
             let chosen = platform(&build, &nodes.iter().copied().map(architecture).collect());
             assert_eq!(chosen.ok().as_deref(), expected, "{nodes:?} {allowed:?}");
         }

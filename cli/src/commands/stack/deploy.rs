@@ -35,7 +35,14 @@ pub struct DeployArgs {
 /// Checks the stack, sends its images and the content of its new volumes, and commits it as one revision.
 pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
-    let Deployment { name, stack, pruned, images, status, .. } = &deployment;
+    let Deployment {
+        name,
+        stack,
+        pruned,
+        images,
+        status,
+        ..
+    } = &deployment;
     let mut request = deployment.request(&args.stack);
     let plan = deployment.plan(&request, client).await?;
     for (service, lookup) in &mut request.images {
@@ -50,9 +57,18 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         send_images(images, client, output).await?;
     }
     directories::create_volumes(stack, fills, client, output).await?;
-    let done: StackPlan = client.http().post(&format!("{}/deploy", stack_path(name)), &request).await?;
-    request.networks.iter().try_for_each(|it| output.line(&format!("Creating network {}", it.name)))?;
-    request.attachable.keys().try_for_each(|name| output.line(&format!("Updating network {name}")))?;
+    let done: StackPlan = client
+        .http()
+        .post(&format!("{}/deploy", stack_path(name)), &request)
+        .await?;
+    request
+        .networks
+        .iter()
+        .try_for_each(|it| output.line(&format!("Creating network {}", it.name)))?;
+    request
+        .attachable
+        .keys()
+        .try_for_each(|name| output.line(&format!("Updating network {name}")))?;
     outcome::show_changes(&done, output)?;
     for service in &done.services {
         warn_about_downgrades::<SecretReference>(service, output);

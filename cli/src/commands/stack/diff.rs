@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use mesh_api::confidential::redact;
 use mesh_api::engine::service::ServiceSpec;
 use mesh_compose::IMAGE_LABEL;
 use serde_json::Value;
@@ -40,12 +41,26 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     }
     let volume = |it| format!("+ volume {}", directories::describe(it, args.stack.fill_volumes));
     let mut lines: Vec<_> = paths.new_volumes.iter().map(volume).collect();
-    lines.extend(deployment.stack.networks.iter().map(|it| format!("+ network {}", it.name)));
     lines.extend(
-        deployment.attachable.iter().map(|(name, value)| format!("~ network {name}: attachable: {value}")),
+        deployment
+            .stack
+            .networks
+            .iter()
+            .map(|it| format!("+ network {}", it.name)),
+    );
+    lines.extend(
+        deployment
+            .attachable
+            .iter()
+            .map(|(name, value)| format!("~ network {name}: attachable: {value}")),
     );
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
-        lines.extend(contents.iter().filter(|it| it.is_new).map(|it| format!("+ {kind} {}", it.version)));
+        lines.extend(
+            contents
+                .iter()
+                .filter(|it| it.is_new)
+                .map(|it| format!("+ {kind} {}", it.version)),
+        );
         lines.extend(
             contents
                 .iter()
@@ -57,12 +72,22 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     for service in &plan.services {
         let Some(current) = &service.current else {
             lines.push(format!("+ service {}", service.spec.name));
-            lines.extend(service.spec.describe_routes().iter().map(|route| format!("    route {route}")));
+            lines.extend(
+                service
+                    .spec
+                    .describe_routes()
+                    .iter()
+                    .map(|route| format!("    route {route}")),
+            );
             continue;
         };
         if let Some(effect) = describe_effect(service.effect) {
             lines.push(format!("~ service {}", service.spec.name));
-            lines.extend(changes(current, &service.spec).iter().map(|change| format!("    {change}")));
+            lines.extend(
+                changes(current, &service.spec)
+                    .iter()
+                    .map(|change| format!("    {change}")),
+            );
             lines.push(format!("    {effect}"));
         }
     }
@@ -73,33 +98,51 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     Ok(lines.iter().try_for_each(|line| output.line(line))?)
 }
 
-/// Describes each field that differs. Omits the values of environment variables, which often hold passwords.
+/// Describes each field that differs. Omits the confidential values, such as variables and commands.
 fn changes(current: &ServiceSpec, planned: &ServiceSpec) -> Vec<String> {
-    let [old, new] = [current, planned].map(|spec| {
-        let mut fields = BTreeMap::new();
-        flatten("", &serde_json::to_value(spec).unwrap_or_default(), &mut fields);
-        fields.remove(&format!("Labels.{IMAGE_LABEL}"));
-        fields.remove("TaskTemplate.ForceUpdate");
-        fields
-    });
-    let paths: BTreeSet<_> =
-        old.keys().chain(new.keys()).filter(|path| old.get(*path) != new.get(*path)).collect();
-    let describe = |path: &String| match (old.get(path), new.get(path), path.starts_with(ENV)) {
-        (None, _, true) => format!("{path}: added"),
-        (_, None, true) => format!("{path}: removed"),
-        (_, _, true) => format!("{path}: changed"),
-        (old, new, false) => {
+    let [old, new] = [current, planned].map(|spec| fields(spec, false));
+    let [old_shown, new_shown] = [current, planned].map(|spec| fields(spec, true));
+    let is_public = |path| old.get(path) == old_shown.get(path) && new.get(path) == new_shown.get(path);
+    let paths: BTreeSet<_> = old
+        .keys()
+        .chain(new.keys())
+        .filter(|path| old.get(*path) != new.get(*path))
+        .collect();
+    let describe = |path| match (old.get(path), new.get(path)) {
+        (old, new) if is_public(path) => {
             let [old, new] = [old, new].map(|value| value.map_or("(unset)", String::as_str));
             format!("{path}: {old} -> {new}")
         }
+        (None, _) => format!("{path}: added"),
+        (_, None) => format!("{path}: removed"),
+        _ => format!("{path}: changed"),
     };
     paths.into_iter().map(describe).collect()
+}
+
+/// Returns the fields of `spec` that a diff compares, by their paths.
+fn fields(spec: &ServiceSpec, is_redacted: bool) -> BTreeMap<String, String> {
+    let mut value = serde_json::to_value(spec).unwrap_or_default();
+    if is_redacted {
+        redact("", &mut value);
+    }
+    let mut fields = BTreeMap::new();
+    flatten("", &value, &mut fields);
+    fields.remove(&format!("Labels.{IMAGE_LABEL}"));
+    fields.remove("TaskTemplate.ForceUpdate");
+    fields
 }
 
 /// Flattens the JSON `value` into `fields`, keyed by dotted path. A list of strings becomes a single entry, except that
 /// each environment variable gets its own entry.
 fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
-    let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let child = |name: &str| {
+        if path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{path}.{name}")
+        }
+    };
     match value {
         Value::Object(entries) => {
             for (name, value) in entries {
@@ -113,7 +156,10 @@ fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
             );
         }
         Value::Array(items) if items.iter().all(Value::is_object) => {
-            items.iter().enumerate().for_each(|(at, item)| flatten(&child(&at.to_string()), item, fields));
+            items
+                .iter()
+                .enumerate()
+                .for_each(|(at, item)| flatten(&child(&at.to_string()), item, fields));
         }
         Value::Null => {}
         value => drop(fields.insert(path.to_owned(), value.to_string())),

@@ -46,7 +46,9 @@ pub async fn volume_names(client: &Client) -> Result<BTreeSet<String>, CliError>
 /// Lets each task pass its anonymous volumes to the next one, as `docker compose` does.
 pub fn reuse_anonymous_volumes(stack: &mut Stack) {
     for spec in &mut stack.services {
-        spec.labels.entry(REUSE_ANONYMOUS_VOLUMES.to_owned()).or_insert_with(|| "on".to_owned());
+        spec.labels
+            .entry(REUSE_ANONYMOUS_VOLUMES.to_owned())
+            .or_insert_with(|| "on".to_owned());
     }
 }
 
@@ -55,16 +57,30 @@ pub fn reuse_anonymous_volumes(stack: &mut Stack) {
 pub fn limit_host_path_creation(stack: &mut Stack, deployed: &Deployed) {
     let creates = |mount: &Mount| mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint);
     for spec in &mut stack.services {
-        let current = deployed.containers.get(&spec.name).map(|it| it.mounts.as_slice()).unwrap_or_default();
-        let mounts = spec.task_template.container_spec.iter_mut().flat_map(|container| &mut container.mounts);
+        let current = deployed
+            .containers
+            .get(&spec.name)
+            .map(|it| it.mounts.as_slice())
+            .unwrap_or_default();
+        let mounts = spec
+            .task_template
+            .container_spec
+            .iter_mut()
+            .flat_map(|container| &mut container.mounts);
         for mount in mounts.filter(|mount| creates(mount)) {
             if !current.iter().any(|it| it.source == mount.source && !creates(it)) {
                 continue;
             }
             let reason = "the service was deployed without creating it";
-            let line = format!("{}: {} must exist on the nodes, because {reason}", spec.name, mount.source);
+            let line = format!(
+                "{}: {} must exist on the nodes, because {reason}",
+                spec.name, mount.source
+            );
             stack.client_paths.report.push(line);
-            let options = mount.bind_options.take().map(|it| BindOptions { create_mountpoint: false, ..it });
+            let options = mount.bind_options.take().map(|it| BindOptions {
+                create_mountpoint: false,
+                ..it
+            });
             mount.bind_options = options.filter(|options| *options != BindOptions::default());
         }
     }
@@ -87,14 +103,23 @@ pub fn shared(stack: &Stack) -> impl Iterator<Item = &str> {
 }
 
 fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).map(|mount| mount.source.as_str())
+    spec.task_template
+        .container_spec
+        .iter()
+        .flat_map(|it| &it.mounts)
+        .map(|mount| mount.source.as_str())
 }
 
 /// Fails if some tasks would not get the files with which `volume` is about to be filled.
 fn check_fill(stack: &Stack, volume: &NewVolume) -> Result<(), CliError> {
-    let mut users = stack.services.iter().filter(|spec| sources(spec).any(|name| name == volume.name));
+    let mut users = stack
+        .services
+        .iter()
+        .filter(|spec| sources(spec).any(|name| name == volume.name));
     let is_global = |spec: &ServiceSpec| {
-        spec.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some())
+        spec.mode
+            .as_ref()
+            .is_some_and(|it| it.global.is_some() || it.global_job.is_some())
     };
     if !users.all(is_global) {
         return Ok(());
@@ -126,8 +151,17 @@ pub fn choose_fills(stack: &Stack, fill: Option<Fill>, output: &mut Output) -> R
         Some(fill) => Ok(fill),
         None => ask(volume, output),
     };
-    let choices = paths.new_volumes.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
-    for (volume, _) in paths.new_volumes.iter().zip(&choices).filter(|(_, fill)| **fill == Fill::Yes) {
+    let choices = paths
+        .new_volumes
+        .iter()
+        .map(choose)
+        .collect::<Result<Vec<_>, _>>()?;
+    for (volume, _) in paths
+        .new_volumes
+        .iter()
+        .zip(&choices)
+        .filter(|(_, fill)| **fill == Fill::Yes)
+    {
         check_fill(stack, volume)?;
     }
     Ok(choices)
@@ -162,7 +196,11 @@ pub async fn create_volumes(
 fn ask(volume: &NewVolume, output: &mut Output) -> Result<Fill, CliError> {
     let (dir, name) = (volume.dir.display(), &volume.name);
     let question = format!("{dir} has content. Copy it into the new volume {name}? [y/n] ");
-    let reply = if stdin_is_terminal() { prompt::line(&question, output)? } else { String::new() };
+    let reply = if stdin_is_terminal() {
+        prompt::line(&question, output)?
+    } else {
+        String::new()
+    };
     Fill::from_str(&reply, true).map_err(|_| {
         CliError::Failed(format!(
             "{dir} has content and becomes the new volume {name}; add `--fill-volumes yes` to copy the content, or \
@@ -185,7 +223,9 @@ async fn first_node(client: &Client) -> Result<String, CliError> {
 
 /// Returns the user ID, group ID and mode that a task would see if `dir` were bind-mounted.
 fn attributes(dir: &Path) -> (u32, u32, u32) {
-    dir.metadata().map_or(DEFAULT_ATTRIBUTES, |dir| (dir.uid(), dir.gid(), dir.mode() & 0o7777))
+    dir.metadata().map_or(DEFAULT_ATTRIBUTES, |dir| {
+        (dir.uid(), dir.gid(), dir.mode() & 0o7777)
+    })
 }
 
 /// Writes the initial content of `volume` as a tar archive.
@@ -195,8 +235,15 @@ fn pack(volume: &NewVolume, fill: Fill, to: impl Write) -> io::Result<()> {
     if fill == Fill::Yes {
         archive.append_dir_all(".", volume.dir.canonicalize()?)?;
     }
-    let dirs: BTreeSet<_> = volume.subpaths.iter().flat_map(|subpath| subpath.ancestors()).collect();
-    for dir in dirs.into_iter().chain(volume.subpaths.is_empty().then_some(Path::new(""))) {
+    let dirs: BTreeSet<_> = volume
+        .subpaths
+        .iter()
+        .flat_map(|subpath| subpath.ancestors())
+        .collect();
+    for dir in dirs
+        .into_iter()
+        .chain(volume.subpaths.is_empty().then_some(Path::new("")))
+    {
         let local = volume.dir.join(dir);
         if fill == Fill::Yes && local.exists() {
             continue;

@@ -1,7 +1,7 @@
 //! Reads Compose files and the files that they reference.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -13,12 +13,13 @@ use mesh_compose::{
 use crate::error::CliError;
 use crate::output::Output;
 
-/// Maximum size of a Compose file or a file that it references, in bytes. The limit guards against endless files such
-/// as `/dev/zero`.
-const MAX_READ: u64 = 16 << 20;
-
 /// The names of a project's Compose file and of its override file, in the order in which `docker compose` tries them.
-const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const FILE_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
 const OVERRIDE_NAMES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
@@ -48,8 +49,7 @@ pub struct FileFlags {
     /// Include the services of this profile [default: `$COMPOSE_PROFILES`]
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
-    /// The meaning of the files. Later deployments of the stack keep it [default: swarm if a file declares version 3,
-    /// and otherwise compose]
+    /// The meaning of the files. Later deployments of the stack keep it [default: compose]
     #[arg(long)]
     dialect: Option<DialectFlag>,
 }
@@ -82,7 +82,9 @@ impl FileFlags {
         // A variable that only a deployment needs, such as a version, may be missing.
         let compose = files.preview().or_else(|error| {
             let literal = files.read(None, false).ok().map(|(compose, _)| compose);
-            literal.filter(|it| it.name().is_none_or(|name| !name.contains('$'))).ok_or(error)
+            literal
+                .filter(|it| it.name().is_none_or(|name| !name.contains('$')))
+                .ok_or(error)
         })?;
         files.project_name(&compose)
     }
@@ -111,34 +113,55 @@ impl FileFlags {
             paths = discover(&context)?;
         }
         let sources = paths.iter().map(|path| {
-            let bytes = if path == "-" { read_limited(io::stdin()) } else { read_file(Path::new(path)) };
-            let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
-            let text = text.map_err(|source| CliError::File { path: path.clone(), source })?;
-            Ok(SourceFile { name: if path == "-" { STDIN } else { path }.to_owned(), text })
+            let text = if path == "-" {
+                mesh_text::read(io::stdin())
+            } else {
+                mesh_text::read_file(path)
+            };
+            let text = text.map_err(|source| CliError::File {
+                path: path.clone(),
+                source,
+            })?;
+            Ok(SourceFile {
+                name: if path == "-" { STDIN } else { path }.to_owned(),
+                text,
+            })
         });
         let sources = sources.collect::<Result<_, CliError>>()?;
-        context.base_dir.extend(paths.first().and_then(|path| Path::new(path).parent()));
+        context
+            .base_dir
+            .extend(paths.first().and_then(|path| Path::new(path).parent()));
         context.add_env_files(&self.env_file)?;
         Ok(Files { sources, context })
     }
 }
 
 impl Files {
-    /// Merges the files in `dialect`, or in the dialect that they declare. Fails if a file is invalid.
+    /// Merges the files in `dialect`, which defaults to `compose`. Fails if a file is invalid.
     pub fn read(
         &self,
         dialect: Option<Dialect>,
         interpolate: bool,
     ) -> Result<(Compose, LoadContext), CliError> {
-        let context = LoadContext { dialect, budget: Budget::default(), ..self.context.clone() };
+        let context = LoadContext {
+            dialect,
+            budget: Budget::default(),
+            ..self.context.clone()
+        };
         Ok((Compose::read(&self.sources, &context, interpolate)?, context))
     }
 
     /// Merges the files in any dialect in which they are valid. The stack's own dialect can be found only by its name.
     pub fn preview(&self) -> Result<Compose, CliError> {
-        let other =
-            || [Dialect::Swarm, Dialect::Compose].into_iter().find_map(|it| self.read(Some(it), true).ok());
-        Ok(self.read(self.context.dialect, true).or_else(|error| other().ok_or(error))?.0)
+        let other = || {
+            [Dialect::Swarm, Dialect::Compose]
+                .into_iter()
+                .find_map(|it| self.read(Some(it), true).ok())
+        };
+        Ok(self
+            .read(self.context.dialect, true)
+            .or_else(|error| other().ok_or(error))?
+            .0)
     }
 
     /// Returns the value of `COMPOSE_PROJECT_NAME`, the top-level name or the directory's name. Fails if there is none.
@@ -151,7 +174,9 @@ impl Files {
             .into_iter()
             .chain(compose.name());
         let has_dir = self.sources.first().is_some_and(|file| file.name != STDIN);
-        let mut names = given.map(str::to_owned).chain(has_dir.then(|| directory_name(&self.context)));
+        let mut names = given
+            .map(str::to_owned)
+            .chain(has_dir.then(|| directory_name(&self.context)));
         names.find(|name| !name.is_empty()).ok_or_else(|| {
             CliError::Usage(
                 "the stack has no name; pass one as an argument, or set `name` in the Compose file"
@@ -179,31 +204,55 @@ fn untrusted(path: &str, reason: &str) -> CliError {
 /// Returns the files in `COMPOSE_FILE`, or else the Compose file and the override file in the base directory or in its
 /// nearest parent that has a Compose file.
 fn discover(context: &LoadContext) -> Result<Vec<String>, CliError> {
-    let variable = |name: &str| context.variables.get(name).map(String::as_str).filter(|it| !it.is_empty());
+    let variable = |name: &str| {
+        context
+            .variables
+            .get(name)
+            .map(String::as_str)
+            .filter(|it| !it.is_empty())
+    };
     if let Some(list) = variable("COMPOSE_FILE") {
         let separator = variable("COMPOSE_PATH_SEPARATOR").unwrap_or(":");
         let paths: Vec<_> = list.split(separator).map(str::to_owned).collect();
         // The first file's directory becomes the project, whose files are uploaded without a warning.
-        let first = paths.first().filter(|_| std::env::var_os("COMPOSE_FILE").is_none());
+        let first = paths
+            .first()
+            .filter(|_| std::env::var_os("COMPOSE_FILE").is_none());
         return match first.filter(|path| !is_below(&context.base_dir, Path::new(path))) {
-            Some(path) => Err(untrusted(path, "an environment file selects it from outside this directory")),
+            Some(path) => Err(untrusted(
+                path,
+                "an environment file selects it from outside this directory",
+            )),
             None => Ok(paths),
         };
     }
     let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
-    let trusted = [Some(0), Some(nix::unistd::geteuid().as_raw()), owner(&context.base_dir)];
+    let trusted = [
+        Some(0),
+        Some(nix::unistd::geteuid().as_raw()),
+        owner(&context.base_dir),
+    ];
     for dir in context.base_dir.ancestors() {
         let find = |names: [&str; 4]| {
-            let path = names.into_iter().map(|name| dir.join(name)).find(|path| path.is_file())?;
-            Some(path.strip_prefix(&context.base_dir).unwrap_or(&path).display().to_string())
+            let path = names
+                .into_iter()
+                .map(|name| dir.join(name))
+                .find(|path| path.is_file())?;
+            Some(
+                path.strip_prefix(&context.base_dir)
+                    .unwrap_or(&path)
+                    .display()
+                    .to_string(),
+            )
         };
         if let Some(file) = find(FILE_NAMES) {
             let paths: Vec<_> = [file].into_iter().chain(find(OVERRIDE_NAMES)).collect();
             // Any user can put a file into a parent such as `/tmp`.
             let is_foreign =
                 |path: &&String| dir != context.base_dir && !trusted.contains(&owner(Path::new(path)));
-            let variables =
-                Some(dir.join(".env")).filter(|it| it.exists()).map(|it| it.display().to_string());
+            let variables = Some(dir.join(".env"))
+                .filter(|it| it.exists())
+                .map(|it| it.display().to_string());
             return match paths.iter().chain(&variables).find(is_foreign) {
                 Some(path) => Err(untrusted(path, "it belongs to another user")),
                 None => Ok(paths),
@@ -224,20 +273,16 @@ pub fn warn(warnings: &[ComposeError], output: &mut Output) {
 
 fn stat(path: &Path) -> Option<FileInfo> {
     let file = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
-    Some(FileInfo { size: file.len(), mode: file.mode(), uid: file.uid(), gid: file.gid() })
+    Some(FileInfo {
+        size: file.len(),
+        mode: file.mode(),
+        uid: file.uid(),
+        gid: file.gid(),
+    })
 }
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    read_limited(File::open(path)?)
-}
-
-fn read_limited(source: impl Read) -> io::Result<Vec<u8>> {
-    let mut data = Vec::new();
-    source.take(MAX_READ + 1).read_to_end(&mut data)?;
-    if data.len() as u64 > MAX_READ {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is too large"));
-    }
-    Ok(data)
+    mesh_text::read_bytes(File::open(path)?)
 }
 
 #[cfg(test)]
@@ -249,10 +294,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/", dir.path().join("root")).unwrap();
         let mut context = LoadContext::new(dir.path().canonicalize().unwrap());
-        for (list, is_accepted) in
-            [("./c.yml:../d.yml", true), ("a/../../c.yml", false), ("root/c.yml", false), ("/c.yml", false)]
-        {
-            context.variables.insert("COMPOSE_FILE".to_owned(), list.to_owned());
+        for (list, is_accepted) in [
+            ("./c.yml:../d.yml", true),
+            ("a/../../c.yml", false),
+            ("root/c.yml", false),
+            ("/c.yml", false),
+        ] {
+            context
+                .variables
+                .insert("COMPOSE_FILE".to_owned(), list.to_owned());
             assert_eq!(discover(&context).is_ok(), is_accepted, "{list}");
         }
     }

@@ -64,17 +64,36 @@ pub async fn run(args: HistoryArgs, client: &Client, output: &mut Output) -> Res
                 it.created_at.clone(),
                 it.user.clone(),
                 it.commit.clone(),
-                it.restores.map_or(state.to_owned(), |number| format!("{state} (restores {number})")),
-                it.images.iter().map(|image| image_build(image)).collect::<Vec<_>>().join(", "),
+                it.restores
+                    .map_or(state.to_owned(), |number| format!("{state} (restores {number})")),
+                it.images
+                    .iter()
+                    .map(|image| image_build(image))
+                    .collect::<Vec<_>>()
+                    .join(", "),
                 it.secret_names.join(", "),
                 it.config_names.join(", "),
             ],
         )
     };
     let columns = &["Revision", "CreatedSince", "User", "Commit", "Status", "Images"];
-    Listing { fields: FIELDS, columns, rows: status.revisions.iter().map(row).collect() }
-        .show(&ListArgs { format: args.format, ..ListArgs::default() }, output)?;
-    for service in status.services.iter().filter(|it| it.is_modified || it.state != RolloutState::Complete) {
+    Listing {
+        fields: FIELDS,
+        columns,
+        rows: status.revisions.iter().map(row).collect(),
+    }
+    .show(
+        &ListArgs {
+            format: args.format,
+            ..ListArgs::default()
+        },
+        output,
+    )?;
+    for service in status
+        .services
+        .iter()
+        .filter(|it| it.is_modified || it.state != RolloutState::Complete)
+    {
         let difference = if service.is_modified {
             format!("; its settings differ from revision {current}")
         } else {

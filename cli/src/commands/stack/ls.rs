@@ -29,11 +29,24 @@ pub async fn run(args: LsArgs, client: &Client, output: &mut Output) -> Result<(
     filters.add("label", NAMESPACE_LABEL);
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for mut service in client.services(&filters).await? {
-        *counts.entry(service.spec.labels.remove(NAMESPACE_LABEL).unwrap_or_default()).or_default() += 1;
+        *counts
+            .entry(service.spec.labels.remove(NAMESPACE_LABEL).unwrap_or_default())
+            .or_default() += 1;
     }
     let mut stacks: Vec<_> = counts.into_iter().collect();
     stacks.sort_by(|(one, _), (other, _)| natural_order(one, other));
-    let rows = stacks.into_iter().map(|(name, count)| Row::new(FIELDS, [name, count.to_string()])).collect();
-    let list = ListArgs { format: args.format, ..ListArgs::default() };
-    Listing { fields: FIELDS, columns: &["Name", "Services"], rows }.show(&list, output)
+    let rows = stacks
+        .into_iter()
+        .map(|(name, count)| Row::new(FIELDS, [name, count.to_string()]))
+        .collect();
+    let list = ListArgs {
+        format: args.format,
+        ..ListArgs::default()
+    };
+    Listing {
+        fields: FIELDS,
+        columns: &["Name", "Services"],
+        rows,
+    }
+    .show(&list, output)
 }

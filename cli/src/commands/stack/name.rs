@@ -14,7 +14,13 @@ use crate::error::CliError;
 #[derive(Debug, Args)]
 pub struct NameFlags {
     /// Path to the Compose file that names the stack
-    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',', conflicts_with = "stack")]
+    #[arg(
+        short = 'c',
+        long,
+        value_name = "FILE",
+        value_delimiter = ',',
+        conflicts_with = "stack"
+    )]
     compose_file: Vec<String>,
     /// Read variables from this file instead of the .env file next to the Compose file
     #[arg(long, value_name = "FILE", conflicts_with = "stack")]
@@ -55,7 +61,10 @@ pub fn stack_path(stack: &str) -> String {
 
 /// Validates a stack name. Fails if it is empty or consists only of whitespace and quotes.
 pub fn stack_name(text: &str) -> Result<String, String> {
-    if text.chars().all(|letter| letter.is_whitespace() || matches!(letter, '"' | '\'')) {
+    if text
+        .chars()
+        .all(|letter| letter.is_whitespace() || matches!(letter, '"' | '\''))
+    {
         return Err(format!("invalid stack name: {text:?}"));
     }
     Ok(text.to_owned())

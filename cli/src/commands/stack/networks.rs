@@ -10,17 +10,26 @@ use crate::output::Output;
 
 /// Fails if one of the external `networks` is missing or is not a cluster network.
 pub async fn check_external(networks: &[String], client: &Client) -> Result<(), CliError> {
-    let all = if networks.is_empty() { Vec::new() } else { client.networks(&Filters::default()).await? };
+    let all = if networks.is_empty() {
+        Vec::new()
+    } else {
+        client.networks(&Filters::default()).await?
+    };
     for name in networks {
         let invalid = |reason: String| {
             CliError::Failed(format!("network {name:?} is declared as external, but {reason}"))
         };
-        match all.iter().filter(|it| it.name == *name || it.id == *name).max_by_key(|it| it.scope == "swarm")
+        match all
+            .iter()
+            .filter(|it| it.name == *name || it.id == *name)
+            .max_by_key(|it| it.scope == "swarm")
         {
             Some(network) if network.scope == "swarm" => {}
             Some(network) => {
                 let scope = &network.scope;
-                return Err(invalid(format!("it is not in the right scope: {scope:?} instead of \"swarm\"")));
+                return Err(invalid(format!(
+                    "it is not in the right scope: {scope:?} instead of \"swarm\""
+                )));
             }
             None => {
                 return Err(invalid(format!(
@@ -40,7 +49,12 @@ pub fn check_unchanged(
     current: &Network,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let range = wanted.ipam.as_ref().and_then(|ipam| ipam.config.first()).cloned().unwrap_or_default();
+    let range = wanted
+        .ipam
+        .as_ref()
+        .and_then(|ipam| ipam.config.first())
+        .cloned()
+        .unwrap_or_default();
     let present = current.ipam.config.first().cloned().unwrap_or_default();
     let subnet = |text: &str| text.parse().ok().map(|net: IpNet| net.trunc());
     let differences = [
@@ -49,9 +63,18 @@ pub fn check_unchanged(
             ENCRYPTED_OPTION,
             wanted.options.contains_key(ENCRYPTED_OPTION) != current.options.contains_key(ENCRYPTED_OPTION),
         ),
-        (MTU_OPTION, wanted.options.get(MTU_OPTION) != current.options.get(MTU_OPTION)),
-        ("subnet", !range.subnet.is_empty() && subnet(&range.subnet) != subnet(&present.subnet)),
-        ("gateway", !range.gateway.is_empty() && range.gateway != present.gateway),
+        (
+            MTU_OPTION,
+            wanted.options.get(MTU_OPTION) != current.options.get(MTU_OPTION),
+        ),
+        (
+            "subnet",
+            !range.subnet.is_empty() && subnet(&range.subnet) != subnet(&present.subnet),
+        ),
+        (
+            "gateway",
+            !range.gateway.is_empty() && range.gateway != present.gateway,
+        ),
         ("ip_range", subnet(&range.ip_range) != subnet(&present.ip_range)),
     ];
     let name = &wanted.name;
@@ -62,7 +85,10 @@ pub fn check_unchanged(
         )));
     }
     if wanted.labels != current.labels
-        || !wanted.options.iter().eq(current.options.iter().filter(|(key, _)| *key != VNI_OPTION))
+        || !wanted
+            .options
+            .iter()
+            .eq(current.options.iter().filter(|(key, _)| *key != VNI_OPTION))
     {
         output.note(&format!(
             "warning: network {name} keeps its labels and driver options, which cannot be changed"

@@ -43,8 +43,14 @@ pub fn show_changes(plan: &StackPlan, output: &mut Output) -> Result<(), CliErro
             output.line(&format!("Creating {kind} {}", content.version))?;
         }
     }
-    plan.removed.iter().try_for_each(|object| output.line(&format!("Removing {object}")))?;
-    for service in plan.services.iter().filter(|it| it.effect != ServiceEffect::Unchanged) {
+    plan.removed
+        .iter()
+        .try_for_each(|object| output.line(&format!("Removing {object}")))?;
+    for service in plan
+        .services
+        .iter()
+        .filter(|it| it.effect != ServiceEffect::Unchanged)
+    {
         let name = &service.spec.name;
         output.line(&match describe_effect(service.effect) {
             Some(effect) => format!("Updating service {name}: {effect}"),
@@ -52,13 +58,20 @@ pub fn show_changes(plan: &StackPlan, output: &mut Output) -> Result<(), CliErro
         })?;
     }
     let mut seen = BTreeSet::new();
-    plan.warnings.iter().filter(|it| seen.insert(*it)).for_each(|warning| output.note(warning));
+    plan.warnings
+        .iter()
+        .filter(|it| seen.insert(*it))
+        .for_each(|warning| output.note(warning));
     Ok(())
 }
 
 /// Prints the verdict of a command that does not wait.
 pub fn detach(stack: &str, plan: &StackPlan, output: &mut Output) -> Result<(), CliError> {
-    let state = if plan.is_unchanged { "is up to date with" } else { "is rolling out" };
+    let state = if plan.is_unchanged {
+        "is up to date with"
+    } else {
+        "is rolling out"
+    };
     Ok(output.line(&format!(
         "Stack {stack} {state} revision {}; see `meshctl stack history {stack}`.",
         plan.revision
@@ -89,7 +102,9 @@ pub async fn wait(
             }
             wait_converged(client, output).await?;
             if let Err(error) = wait_for_spare_copies(stack, quiet, client, output).await {
-                output.note(&format!("warning: cannot check the spare copies of the images: {error}"));
+                output.note(&format!(
+                    "warning: cannot check the spare copies of the images: {error}"
+                ));
             }
         }
         Ok::<_, CliError>(status)
@@ -123,7 +138,10 @@ pub async fn wait(
         _ if plan.is_unchanged => format!("Stack {stack} is up to date, and runs revision {revision}."),
         _ => format!("Stack {stack} runs revision {revision}."),
     })?;
-    Ok(status.addresses.iter().try_for_each(|address| output.line(&format!("  {address}")))?)
+    Ok(status
+        .addresses
+        .iter()
+        .try_for_each(|address| output.line(&format!("  {address}")))?)
 }
 
 /// Waits until the loss of one node cannot lose an image of `stack`. Prints a warning after [`SPARE_COPY_TIMEOUT`].
@@ -136,8 +154,10 @@ async fn wait_for_spare_copies(
     let deadline = Instant::now() + SPARE_COPY_TIMEOUT;
     let mut announced = BTreeSet::new();
     loop {
-        let sole: BTreeMap<String, String> =
-            client.http().get(&format!("{}/sole-copies", stack_path(stack))).await?;
+        let sole: BTreeMap<String, String> = client
+            .http()
+            .get(&format!("{}/sole-copies", stack_path(stack)))
+            .await?;
         let is_late = Instant::now() >= deadline;
         for (image, node) in &sole {
             let (image, node) = (image_build(image), printable(node));
@@ -146,7 +166,9 @@ async fn wait_for_spare_copies(
                     "warning: image {image} is in no registry and still only on node {node}; see `meshctl doctor`"
                 ));
             } else if !quiet && announced.insert(image.clone()) {
-                output.note(&format!("Waiting for a manager to copy image {image} from node {node}"));
+                output.note(&format!(
+                    "Waiting for a manager to copy image {image} from node {node}"
+                ));
             }
         }
         if is_late || sole.is_empty() {
@@ -167,22 +189,28 @@ async fn follow(
     let mut screen = (output.interactive && !quiet).then(Screen::default);
     let mut printed = BTreeSet::new();
     let mut warnings = BTreeSet::new();
-    let ended = watch_until(client, &format!("{}?follow=1", stack_path(stack)), |status: StackStatus| {
-        warnings.extend(status.services.iter().flat_map(|it| it.warnings.clone()));
-        if status.revisions.last().is_none_or(|it| it.number != revision) {
-            return Ok(Some(None));
-        }
-        let unsettled = status.services.iter().filter(|it| !is_settled(it.state));
-        let lines: Vec<_> = unsettled.flat_map(|it| progress_lines(it, screen.is_some())).collect();
-        match &mut screen {
-            Some(screen) => screen.show(lines),
-            None => lines
-                .iter()
-                .filter(|it| !quiet && printed.insert((*it).clone()))
-                .for_each(|line| output.note(line)),
-        }
-        Ok(is_settled(status.state).then_some(Some(status)))
-    })
+    let ended = watch_until(
+        client,
+        &format!("{}?follow=1", stack_path(stack)),
+        |status: StackStatus| {
+            warnings.extend(status.services.iter().flat_map(|it| it.warnings.clone()));
+            if status.revisions.last().is_none_or(|it| it.number != revision) {
+                return Ok(Some(None));
+            }
+            let unsettled = status.services.iter().filter(|it| !is_settled(it.state));
+            let lines: Vec<_> = unsettled
+                .flat_map(|it| progress_lines(it, screen.is_some()))
+                .collect();
+            match &mut screen {
+                Some(screen) => screen.show(lines),
+                None => lines
+                    .iter()
+                    .filter(|it| !quiet && printed.insert((*it).clone()))
+                    .for_each(|line| output.note(line)),
+            }
+            Ok(is_settled(status.state).then_some(Some(status)))
+        },
+    )
     .await;
     if let Some(screen) = screen {
         screen.finish(output);
@@ -198,11 +226,25 @@ fn is_settled(state: RolloutState) -> bool {
 }
 
 fn progress_lines(rollout: &Rollout, with_counts: bool) -> Vec<String> {
-    let errors: BTreeSet<_> =
-        rollout.replicas.iter().map(|it| &it.error).filter(|it| !it.is_empty()).collect();
-    let notes = rollout.notes.iter().filter(|_| rollout.state == RolloutState::InProgress);
-    let lines = rollout.progress.iter().filter(|_| with_counts).chain(errors).chain(notes);
-    lines.map(|line| format!("{}: {}", rollout.service, printable(line))).collect()
+    let errors: BTreeSet<_> = rollout
+        .replicas
+        .iter()
+        .map(|it| &it.error)
+        .filter(|it| !it.is_empty())
+        .collect();
+    let notes = rollout
+        .notes
+        .iter()
+        .filter(|_| rollout.state == RolloutState::InProgress);
+    let lines = rollout
+        .progress
+        .iter()
+        .filter(|_| with_counts)
+        .chain(errors)
+        .chain(notes);
+    lines
+        .map(|line| format!("{}: {}", rollout.service, printable(line)))
+        .collect()
 }
 
 /// Prints the causes of a failure and the revision that each service runs. Returns the verdict.
@@ -213,11 +255,17 @@ async fn failure(
     client: &Client,
     output: &mut Output,
 ) -> CliError {
-    for service in status.services.iter().filter(|it| it.state == RolloutState::Failed) {
+    for service in status
+        .services
+        .iter()
+        .filter(|it| it.state == RolloutState::Failed)
+    {
         report_failure(service, &format!("{}: ", service.service), client, output).await;
     }
-    for service in
-        status.services.iter().filter(|it| !status.is_rolled_back || it.state == RolloutState::Failed)
+    for service in status
+        .services
+        .iter()
+        .filter(|it| !status.is_rolled_back || it.state == RolloutState::Failed)
     {
         output.note(&format!("  {}", describe_revisions(service)));
     }
@@ -242,11 +290,21 @@ async fn failure(
 /// Says which revisions the tasks of a service run.
 pub fn describe_revisions(rollout: &Rollout) -> String {
     let name = |number: &Option<u32>| {
-        number.map_or("a spec that is in no revision".to_owned(), |it| format!("revision {it}"))
+        number.map_or("a spec that is in no revision".to_owned(), |it| {
+            format!("revision {it}")
+        })
     };
     let state = match rollout.reason {
         _ if !rollout.revisions.is_empty() => {
-            format!("runs {}", rollout.revisions.iter().map(name).collect::<Vec<_>>().join(" and "))
+            format!(
+                "runs {}",
+                rollout
+                    .revisions
+                    .iter()
+                    .map(name)
+                    .collect::<Vec<_>>()
+                    .join(" and ")
+            )
         }
         Some(RolloutReason::JobComplete | RolloutReason::Finished) => "has completed".to_owned(),
         Some(RolloutReason::Scheduled) => "waits for its schedule".to_owned(),

@@ -9,7 +9,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
 use mesh_api::mesh::{ImageLookup, StackOptions, StackPlan, StackProblem, StackRequest, StackStatus};
-use mesh_compose::{Build, Compose, IMAGE_LABEL, ImageName, ResolveImage, Stack};
+use mesh_compose::{Build, Compose, Dialect, IMAGE_LABEL, ImageName, ResolveImage, Stack};
 
 use super::build::{BuiltImage, Tool, build_images};
 use super::directories::{self, Fill};
@@ -94,8 +94,11 @@ impl Deployment {
     /// Reads the Compose files and the stack's existing objects, builds images and prints warnings. Fails if a file is
     /// invalid, a build fails, an external network is missing, or an existing network has other settings.
     pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
-        let Project { name, compose, mut context } =
-            Project::read(&flags.files, flags.stack.as_deref(), client, output).await?;
+        let Project {
+            name,
+            compose,
+            mut context,
+        } = Project::read(&flags.files, flags.stack.as_deref(), client, output).await?;
         let status: StackStatus = client.http().get(&stack_path(&name)).await?;
         let commit = git_commit(&context.base_dir).await.unwrap_or_default();
         // Build first, because the cluster may change during a long build.
@@ -114,8 +117,12 @@ impl Deployment {
         };
         let filters = with_stack(Filters::default(), &name);
         let services = client.services(&filters).await?;
-        let container =
-            |it: &Service| Some((it.spec.name.clone(), it.spec.task_template.container_spec.clone()?));
+        let container = |it: &Service| {
+            Some((
+                it.spec.name.clone(),
+                it.spec.task_template.container_spec.clone()?,
+            ))
+        };
         context.deployed.containers = services.iter().filter_map(container).collect();
         if status.is_deployer {
             let mounts = context.deployed.containers.values().flat_map(|it| &it.mounts);
@@ -123,16 +130,33 @@ impl Deployment {
         } else if compose.mounts_client_directory(&context) {
             context.deployed.volumes = directories::volume_names(client).await?;
         }
+        if compose.has_external_networks() {
+            for network in client.networks(&Filters::default()).await? {
+                if mesh_compose::is_loopback_network(&network.labels) {
+                    context.deployed.loopback_networks.insert(network.name.clone());
+                }
+                if network.internal {
+                    context.deployed.internal_networks.insert(network.name);
+                }
+            }
+        }
         let mut stack = compose.stack(&name, &context)?;
-        stack.services.iter_mut().for_each(|spec| project::record(compose.dialect, spec));
+        stack
+            .services
+            .iter_mut()
+            .for_each(|spec| project::record(compose.dialect, spec));
         warn(&stack.warnings, output);
         directories::limit_host_path_creation(&mut stack, &context.deployed);
-        if !compose.is_version_3 {
+        if compose.dialect == Dialect::Compose || !compose.declares_version_3 {
             directories::reuse_anonymous_volumes(&mut stack);
         }
         let (mut existing, mut pruned) = (BTreeMap::new(), Vec::new());
         for service in services {
-            if let Some(spec) = stack.services.iter_mut().find(|spec| spec.name == service.spec.name) {
+            if let Some(spec) = stack
+                .services
+                .iter_mut()
+                .find(|spec| spec.name == service.spec.name)
+            {
                 // A change of the dialect or version must not leave the data in anonymous volumes behind.
                 if let Some((key, value)) = service.spec.labels.get_key_value(REUSE_ANONYMOUS_VOLUMES) {
                     spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
@@ -145,7 +169,10 @@ impl Deployment {
         check_external(&stack.external_networks, client).await?;
         let mut attachable = BTreeMap::new();
         for current in client.networks(&filters).await? {
-            for wanted in stack.networks.extract_if(.., |wanted| wanted.name == current.name) {
+            for wanted in stack
+                .networks
+                .extract_if(.., |wanted| wanted.name == current.name)
+            {
                 check_unchanged(&wanted, &current, output)?;
                 if wanted.attachable != current.attachable {
                     attachable.insert(wanted.name, wanted.attachable);
@@ -177,7 +204,12 @@ impl Deployment {
             ResolveFlag::Never => ResolveImage::Never,
         };
         for spec in &mut self.stack.services {
-            let mut resolve = self.stack.pull_policies.get(&spec.name).copied().unwrap_or(default);
+            let mut resolve = self
+                .stack
+                .pull_policies
+                .get(&spec.name)
+                .copied()
+                .unwrap_or(default);
             let current = self.existing.get(&spec.name).map(|it| &it.spec);
             let current = current.filter(|it| it.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL));
             let name = Build::with_tag(image(spec));
@@ -188,8 +220,11 @@ impl Deployment {
                 if flags.build {
                     self.images.iter().for_each(|image| image.apply(spec));
                 } else if let Some(current) = current {
-                    let platforms =
-                        current.task_template.placement.iter().flat_map(|it| it.platforms.clone());
+                    let platforms = current
+                        .task_template
+                        .placement
+                        .iter()
+                        .flat_map(|it| it.platforms.clone());
                     spec.task_template.placement.get_or_insert_default().platforms = platforms.collect();
                     // A registry may have an unrelated image under a generated name. After a rollback, the tag of a
                     // built image still names the failed release.
@@ -239,8 +274,12 @@ impl Deployment {
             networks: self.stack.networks.clone(),
             attachable: self.attachable.clone(),
             shared_volumes: directories::shared(&self.stack).map(str::to_owned).collect(),
+            declares_version_3: self.compose.declares_version_3,
             commit: self.commit.clone(),
-            options: StackOptions { prune: flags.prune, confirm_opening: flags.confirm_opening },
+            options: StackOptions {
+                prune: flags.prune,
+                confirm_opening: flags.confirm_opening,
+            },
             secrets: self.stack.secrets.clone(),
             configs: self.stack.configs.clone(),
             services: self.stack.services.clone(),
@@ -255,14 +294,24 @@ impl Deployment {
             .post(&format!("{}/plan", stack_path(&self.name)), request)
             .await
         {
-            Err(CliError::Daemon { status: 413, message, .. }) => {
+            Err(CliError::Daemon {
+                status: 413, message, ..
+            }) => {
                 return Err(CliError::Failed(format!(
                     "the stack is too large ({message}); put large files into an image, or make them `external`"
                 )));
             }
             plan => plan?,
         };
-        let Some(StackProblem { kind, name, mut message, volume }) = plan.problem else { return Ok(plan) };
+        let Some(StackProblem {
+            kind,
+            name,
+            mut message,
+            volume,
+        }) = plan.problem
+        else {
+            return Ok(plan);
+        };
         if let Some(key) = volume.and_then(|volume| self.stack.client_paths.volumes.get(&volume)) {
             message =
                 format!("{message}. For a directory, add `{key}: {{labels: …}}` to the top-level `volumes`");
@@ -270,8 +319,15 @@ impl Deployment {
         if name.is_empty() {
             return Err(CliError::Failed(message));
         }
-        let key = self.stack.keys.iter().find(|((of, known), _)| *of == kind && *known == name);
-        Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
+        let key = self
+            .stack
+            .keys
+            .iter()
+            .find(|((of, known), _)| *of == kind && *known == name);
+        Err(self
+            .compose
+            .error(key.map_or(&name, |(_, key)| key), message)
+            .into())
     }
 }
 
@@ -280,10 +336,15 @@ impl Deployment {
 fn user_of_build<'a>(name: &str, deployed: impl Iterator<Item = &'a Service>) -> Option<&'a ServiceSpec> {
     let is_user = |spec: &&ServiceSpec| {
         spec.image().contains('@')
-            && spec.labels.get(IMAGE_LABEL).is_some_and(|it| Build::with_tag(it) == name)
+            && spec
+                .labels
+                .get(IMAGE_LABEL)
+                .is_some_and(|it| Build::with_tag(it) == name)
     };
     let is_job = |spec: &&ServiceSpec| {
-        spec.mode.as_ref().is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some())
+        spec.mode
+            .as_ref()
+            .is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some())
     };
     deployed.map(|it| &it.spec).filter(is_user).min_by_key(is_job)
 }
@@ -291,8 +352,15 @@ fn user_of_build<'a>(name: &str, deployed: impl Iterator<Item = &'a Service>) ->
 /// Returns the commit that is checked out in `dir`, followed by `-dirty` if tracked files have changed.
 async fn git_commit(dir: &Path) -> Option<String> {
     let arguments = "-c core.fsmonitor=false describe --always --dirty --abbrev=12 --exclude=*".split(' ');
-    let ran = tokio::process::Command::new("git").args(arguments).current_dir(dir).output().await.ok()?;
-    ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
+    let ran = tokio::process::Command::new("git")
+        .args(arguments)
+        .current_dir(dir)
+        .output()
+        .await
+        .ok()?;
+    ran.status
+        .success()
+        .then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
 }
 
 fn image(spec: &mut ServiceSpec) -> &mut String {

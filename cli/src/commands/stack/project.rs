@@ -24,7 +24,7 @@ pub struct Project {
 
 impl Project {
     /// Reads the files for the stack `name`, or for the stack that the project names. The dialect comes from the flag,
-    /// or else from the deployed stack, or else from the files. Fails if a file is invalid.
+    /// or else from the deployed stack. A new stack gets `compose`. Fails if a file is invalid.
     pub async fn read(
         flags: &FileFlags,
         name: Option<&str>,
@@ -44,18 +44,23 @@ impl Project {
         }
         files.context.project_name = Some(name.clone());
         let services = client.services(&with_stack(Filters::default(), &name)).await?;
-        let dialect =
-            if chosen.is_some() { chosen } else { recorded(&services, &preview.service_names(&name))? };
-        if chosen.is_none() && dialect.is_some_and(|it| it != preview.dialect) {
-            let (kept, other) =
-                if preview.dialect == Dialect::Swarm { (COMPOSE, "swarm") } else { ("swarm", COMPOSE) };
+        let dialect = if chosen.is_some() {
+            chosen
+        } else {
+            recorded(&services, &preview.service_names(&name))?
+        };
+        if chosen.is_none() && dialect == Some(Dialect::Swarm) && !preview.declares_version_3 {
             output.note(&format!(
-                "Stack {name} keeps the dialect `{kept}`. To change it, add `--dialect {other}`."
+                "Stack {name} keeps the dialect `swarm`. To change it, add `--dialect compose`."
             ));
         }
         let (compose, context) = files.read(dialect, true)?;
         warn(&compose.warnings, output);
-        Ok(Self { name, compose, context })
+        Ok(Self {
+            name,
+            compose,
+            context,
+        })
     }
 }
 
@@ -72,7 +77,10 @@ pub fn record(dialect: Dialect, spec: &mut ServiceSpec) {
 fn recorded(services: &[Service], defined: &[String]) -> Result<Option<Dialect>, CliError> {
     let is_defined = |service: &Service| defined.contains(&service.spec.name);
     let has_defined = services.iter().any(is_defined);
-    let specs = services.iter().filter(|it| is_defined(it) || !has_defined).map(|it| &it.spec);
+    let specs = services
+        .iter()
+        .filter(|it| is_defined(it) || !has_defined)
+        .map(|it| &it.spec);
     let (compose, swarm): (Vec<_>, Vec<_>) =
         specs.partition(|spec| spec.labels.get(STACK_DIALECT).is_some_and(|it| it == COMPOSE));
     match (compose.first(), swarm.first()) {

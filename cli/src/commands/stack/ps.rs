@@ -30,7 +30,12 @@ pub async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> Result<
         return Err(CliError::Failed(format!("nothing found in stack: {stack}")));
     }
     show_tasks(tasks, &args.tasks, client, output).await?;
-    let services = client.services_with_obstacles(&with_stack(Filters::default(), stack)).await?;
-    services.iter().filter_map(release_note).for_each(|note| output.note(&note));
+    let services = client
+        .services_with_obstacles(&with_stack(Filters::default(), stack))
+        .await?;
+    services
+        .iter()
+        .filter_map(release_note)
+        .for_each(|note| output.note(&note));
     Ok(())
 }

@@ -59,7 +59,11 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
         }
     }
     check_remaining_routes(client, output).await;
-    if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
+    if failed {
+        Err(CliError::AlreadyReported)
+    } else {
+        Ok(())
+    }
 }
 
 /// The result of removing a group of stack objects. When results are combined, `Failed` overrides `Removed`, which
@@ -110,10 +114,15 @@ async fn remove_services(
     output: &mut Output,
 ) -> Result<RemovalOutcome, CliError> {
     let mut outcome = RemovalOutcome::Nothing;
-    let mut services: Vec<_> = services.iter().map(|service| (&service.spec.name, &service.id)).collect();
+    let mut services: Vec<_> = services
+        .iter()
+        .map(|service| (&service.spec.name, &service.id))
+        .collect();
     services.sort();
     for (name, id) in services {
-        outcome = outcome.remove("service", name, client.remove_service(id), output).await?;
+        outcome = outcome
+            .remove("service", name, client.remove_service(id), output)
+            .await?;
     }
     Ok(outcome)
 }
@@ -128,12 +137,20 @@ async fn remove_others(
     for kind in [ContentKind::Secret, ContentKind::Config] {
         for content in client.contents(kind, filters).await? {
             let removal = client.remove_content(kind, &content.id);
-            outcome = outcome.remove(kind.name(), &content.spec.name, removal, output).await?;
+            outcome = outcome
+                .remove(kind.name(), &content.spec.name, removal, output)
+                .await?;
         }
     }
     for network in client.networks(filters).await? {
-        outcome =
-            outcome.remove("network", &network.name, client.remove_network(&network.id), output).await?;
+        outcome = outcome
+            .remove(
+                "network",
+                &network.name,
+                client.remove_network(&network.id),
+                output,
+            )
+            .await?;
     }
     Ok(outcome)
 }
@@ -141,7 +158,11 @@ async fn remove_others(
 /// Waits until all tasks of `services` have ended. The caller has already removed these services.
 pub async fn wait_for_tasks(services: &[Service], client: &Client) -> Result<(), CliError> {
     let services: BTreeSet<&str> = services.iter().map(|service| service.id.as_str()).collect();
-    let mut tasks = ActiveTasks { services, tasks: BTreeSet::new(), synced: false };
+    let mut tasks = ActiveTasks {
+        services,
+        tasks: BTreeSet::new(),
+        synced: false,
+    };
     watch_until(client, "/mesh/v1/watch?kinds=task", |event| {
         tasks.apply(event);
         Ok((tasks.synced && tasks.tasks.is_empty()).then_some(()))
@@ -160,7 +181,10 @@ struct ActiveTasks<'a> {
 impl ActiveTasks<'_> {
     fn apply(&mut self, event: WatchEvent) {
         match event {
-            WatchEvent::Put { object: Object::Task(task), .. } => {
+            WatchEvent::Put {
+                object: Object::Task(task),
+                ..
+            } => {
                 let has_ended = matches!(
                     task.status.state.as_str(),
                     "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"

@@ -49,8 +49,15 @@ pub struct RollbackArgs {
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = args.stack.find()?;
     let to = args.to.map(|it| it.to_string()).unwrap_or_default();
-    let path = format!("{}/rollback?to={to}&noResolveImage={}", stack_path(&name), args.no_resolve_image);
-    let options = StackOptions { prune: args.prune, confirm_opening: args.confirm_opening };
+    let path = format!(
+        "{}/rollback?to={to}&noResolveImage={}",
+        stack_path(&name),
+        args.no_resolve_image
+    );
+    let options = StackOptions {
+        prune: args.prune,
+        confirm_opening: args.confirm_opening,
+    };
     let mut pruned = Vec::new();
     if args.prune {
         let plan: StackPlan = client.http().post(&format!("{path}&dryRun=1"), &options).await?;
@@ -60,7 +67,9 @@ pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> R
         confirm(blocked, args.confirm_blocking, "omit --prune", output)?;
     }
     let done: StackPlan = client.http().post(&path, &options).await?;
-    done.restores.iter().try_for_each(|number| output.line(&format!("Restoring revision {number}")))?;
+    done.restores
+        .iter()
+        .try_for_each(|number| output.line(&format!("Restoring revision {number}")))?;
     outcome::show_changes(&done, output)?;
     if args.detach {
         return outcome::detach(&name, &done, output);

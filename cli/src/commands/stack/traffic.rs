@@ -22,16 +22,27 @@ pub async fn find_blocked(
     client: &Client,
     output: &mut Output,
 ) -> Result<Vec<String>, CliError> {
-    let mut changed: Vec<_> =
-        plan.services.iter().filter_map(|it| Some((it.current.as_ref()?, &it.spec))).collect();
+    let mut changed: Vec<_> = plan
+        .services
+        .iter()
+        .filter_map(|it| Some((it.current.as_ref()?, &it.spec)))
+        .collect();
     let has_removal = !pruned.is_empty() || changed.iter().any(|(old, new)| disconnects(old, new));
-    changed
-        .retain(|(old, new)| POLICY_LABELS.into_iter().any(|key| old.labels.get(key) != new.labels.get(key)));
+    changed.retain(|(old, new)| {
+        POLICY_LABELS
+            .into_iter()
+            .any(|key| old.labels.get(key) != new.labels.get(key))
+    });
     let mut narrowed = Vec::new();
     if !changed.is_empty() {
         let policy: PolicyReport = client.http().get("/mesh/v1/policy").await?;
         for (old, new) in changed {
-            narrowed.extend(restrictions(&new.name, &old.labels, &new.labels, policy.default == "deny"));
+            narrowed.extend(restrictions(
+                &new.name,
+                &old.labels,
+                &new.labels,
+                policy.default == "deny",
+            ));
         }
     }
     if narrowed.is_empty() && !has_removal {
@@ -47,25 +58,39 @@ pub async fn find_blocked(
     // New tasks of a caller may no longer need a pruned service.
     map.edges.retain(|edge| {
         let (caller, target) = (&edge.caller.name, &edge.target.name);
-        let is_replaced =
-            plan.services.iter().any(|it| it.spec.name == *caller && it.effect.replaces_tasks());
+        let is_replaced = plan
+            .services
+            .iter()
+            .any(|it| it.spec.name == *caller && it.effect.replaces_tasks());
         let is_doubtful = is_replaced && edge.target.is_service() && !stays(target);
         if is_doubtful {
-            output
-                .note(&format!("warning: the old tasks of {caller} have called {target}, which is removed"));
+            output.note(&format!(
+                "warning: the old tasks of {caller} have called {target}, which is removed"
+            ));
         }
         !is_doubtful
     });
     let period = human_duration(u32::try_from(map.observed_seconds).unwrap_or(u32::MAX).into());
-    output.note(&format!("Checking the change against traffic observed for {}", period.to_lowercase()));
+    output.note(&format!(
+        "Checking the change against traffic observed for {}",
+        period.to_lowercase()
+    ));
     for warning in &map.warnings {
         output.note(&format!("warning: the traffic check is incomplete: {warning}"));
     }
     let mut blocked = Vec::new();
-    let before = if has_removal { specs(services, client).await? } else { Specs::new() };
+    let before = if has_removal {
+        specs(services, client).await?
+    } else {
+        Specs::new()
+    };
     let mut after = before.clone();
     after.retain(|name, _| stays(name));
-    after.extend(plan.services.iter().map(|it| (it.spec.name.clone(), it.spec.clone())));
+    after.extend(
+        plan.services
+            .iter()
+            .map(|it| (it.spec.name.clone(), it.spec.clone())),
+    );
     if !pruned.is_empty() {
         warn_about_missing_auth(&after.values().collect::<Vec<_>>(), output);
     }
@@ -99,14 +124,22 @@ pub fn confirm(
     if messages.is_empty() || is_confirmed {
         return Ok(());
     }
-    Err(CliError::Failed(format!("nothing was deployed; {remedy}, or deploy anyway with --confirm-blocking")))
+    Err(CliError::Failed(format!(
+        "nothing was deployed; {remedy}, or deploy anyway with --confirm-blocking"
+    )))
 }
 
 /// Returns the specs of `services`, with network names in place of IDs as in a plan.
 async fn specs(services: Vec<Service>, client: &Client) -> Result<Specs, CliError> {
     let networks = client.networks(&Filters::default()).await?;
-    let mut specs: Specs = services.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect();
-    for attachment in specs.values_mut().flat_map(|spec| spec.task_template.networks.iter_mut().flatten()) {
+    let mut specs: Specs = services
+        .into_iter()
+        .map(|it| (it.spec.name.clone(), it.spec))
+        .collect();
+    for attachment in specs
+        .values_mut()
+        .flat_map(|spec| spec.task_template.networks.iter_mut().flatten())
+    {
         if let Some(network) = networks.iter().find(|network| network.id == attachment.target) {
             attachment.target.clone_from(&network.name);
         }

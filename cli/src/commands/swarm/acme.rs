@@ -23,7 +23,11 @@ pub struct AcmeFlags {
 }
 
 fn read(path: &str) -> std::io::Result<String> {
-    if path.is_empty() { Ok(String::new()) } else { std::fs::read_to_string(path) }
+    if path.is_empty() {
+        Ok(String::new())
+    } else {
+        mesh_text::read_file(path)
+    }
 }
 
 impl AcmeFlags {
@@ -34,6 +38,10 @@ impl AcmeFlags {
             (ACME_ROOT, &self.root),
             (ACME_DNS_SECRET, &self.dns_secret),
         ];
-        labels.extend(flags.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value.clone()?))));
+        labels.extend(
+            flags
+                .into_iter()
+                .filter_map(|(key, value)| Some((key.to_owned(), value.clone()?))),
+        );
     }
 }

@@ -18,7 +18,7 @@ use crate::http::upload::Source;
 use crate::output::Output;
 use crate::output::file::OutputFile;
 use crate::output::text::plural;
-use crate::prompt::read_secret;
+use crate::prompt::read_secret_bytes;
 use crate::terminal::check_stdout_is_redirected;
 
 /// Maximum size of a key file, in bytes.
@@ -104,14 +104,21 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     }
     let resolve = |path: &String| fs::canonicalize(path).ok();
     if resolve(&file).is_some_and(|file| Some(file) == key_file.as_ref().and_then(resolve)) {
-        return Err(CliError::Usage(format!("{file} is the key file; write the backup to another file")));
+        return Err(CliError::Usage(format!(
+            "{file} is the key file; write the backup to another file"
+        )));
     }
     let passphrase = read_passphrase(key_file.as_deref(), "Passphrase for the backup: ", output)?;
     let is_typed = key_file.is_none() && io::stdin().is_terminal();
     if is_typed && read_passphrase(None, "Repeat the passphrase: ", output)? != passphrase {
-        return Err(CliError::Failed("the passphrases do not match; no backup was written".to_owned()));
+        return Err(CliError::Failed(
+            "the passphrases do not match; no backup was written".to_owned(),
+        ));
     }
-    let backup = client.http().post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase }).await?;
+    let backup = client
+        .http()
+        .post_for_bytes("/mesh/v1/backup", &BackupRequest { passphrase })
+        .await?;
     if file == "-" {
         // With `CliError::Output`, a broken pipe would print no message.
         return output
@@ -121,7 +128,9 @@ pub async fn backup(args: BackupArgs, client: &Client, output: &mut Output) -> R
     let mut saved = OutputFile::create(Path::new(&file), 0o600)?;
     saved.write(&backup)?;
     saved.finish()?;
-    Ok(output.line(&format!("Saved the backup to {file}. It does not contain volumes or images."))?)
+    Ok(output.line(&format!(
+        "Saved the backup to {file}. It does not contain volumes or images."
+    ))?)
 }
 
 /// Prints the key that encrypts the managers' automatic backups.
@@ -142,14 +151,30 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
     };
     let mut line = serde_json::to_vec(&request).map_err(io::Error::from)?;
     line.push(b'\n');
-    let restored = client.http().upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line)).await?;
+    let restored = client
+        .http()
+        .upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line))
+        .await?;
     explain_takeover(&restored, client, output).await?;
     show_unlock_key(client, output).await
 }
 
 /// Lists the numbers of restored objects.
-pub fn counts(&RestoredCluster { services, networks, secrets, configs, .. }: &RestoredCluster) -> String {
-    let counts = [(services, "service"), (networks, "network"), (secrets, "secret"), (configs, "config")];
+pub fn counts(
+    &RestoredCluster {
+        services,
+        networks,
+        secrets,
+        configs,
+        ..
+    }: &RestoredCluster,
+) -> String {
+    let counts = [
+        (services, "service"),
+        (networks, "network"),
+        (secrets, "secret"),
+        (configs, "config"),
+    ];
     counts.map(|(count, noun)| plural(count, noun)).join(", ")
 }
 
@@ -185,6 +210,11 @@ pub async fn show_unlock_key(client: &Client, output: &mut Output) -> Result<(),
     unlock_key::show(client, output).await
 }
 
+/// Removes Unicode whitespace from both ends of a passphrase, as when existing backups were encrypted with it.
+fn trim_line(line: &[u8]) -> &[u8] {
+    str::from_utf8(line).map_or(line, |text| text.trim().as_bytes())
+}
+
 /// Reads a passphrase from `key_file`, or else from standard input, and returns it in base64. Whitespace at both ends
 /// is ignored, so a key works in the same way whether it is typed or stored in a file.
 fn read_passphrase(key_file: Option<&str>, prompt: &str, output: &mut Output) -> Result<String, CliError> {
@@ -192,19 +222,33 @@ fn read_passphrase(key_file: Option<&str>, prompt: &str, output: &mut Output) ->
     match key_file {
         Some(path) => {
             let read = File::open(path).and_then(|file| file.take(KEY_FILE_MAX + 1).read_to_end(&mut key));
-            let length = read.map_err(|source| CliError::File { path: path.to_owned(), source })?;
+            let length = read.map_err(|source| CliError::File {
+                path: path.to_owned(),
+                source,
+            })?;
             if length as u64 > KEY_FILE_MAX {
                 return Err(CliError::Usage(format!(
                     "the key file {path} is larger than {KEY_FILE_MAX} bytes"
                 )));
             }
         }
-        None => key = read_secret(prompt, output)?.into_bytes(),
+        None => key = trim_line(&read_secret_bytes(prompt, output)?).to_vec(),
     }
     match key.trim_ascii() {
         [] => Err(CliError::Usage(
             "the passphrase or key file is empty; backups are always encrypted".to_owned(),
         )),
         key => Ok(BASE64_STANDARD.encode(key)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn piped_passphrase_loses_unicode_whitespace_but_keeps_its_mark() {
+        assert_eq!(
+            super::trim_line("\u{feff}key\u{a0}\r\n".as_bytes()),
+            "\u{feff}key".as_bytes()
+        );
     }
 }

@@ -80,7 +80,9 @@ pub async fn run(args: &CaArgs, client: &Client, output: &mut Output) -> Result<
     if let Some(expiry) = args.cert_expiry {
         spec.ca_config.node_cert_expiry = expiry;
     }
-    client.update_swarm(before.version.index, &spec, Rotate::default()).await?;
+    client
+        .update_swarm(before.version.index, &spec, Rotate::default())
+        .await?;
     if args.detach {
         return Ok(());
     }
@@ -132,12 +134,22 @@ async fn wait_for_rotation(
 /// Formats the progress line of a CA rotation. `key` is the public key of the new root CA. The line counts the nodes
 /// that have a certificate from that CA. It also names each node that is down and still has an old certificate.
 fn progress(key: &str, nodes: &[Node]) -> String {
-    let is_missing =
-        |node: &&Node| node.description.tls_info.as_ref().is_none_or(|tls| tls.cert_issuer_public_key != key);
+    let is_missing = |node: &&Node| {
+        node.description
+            .tls_info
+            .as_ref()
+            .is_none_or(|tls| tls.cert_issuer_public_key != key)
+    };
     let missing: Vec<_> = nodes.iter().filter(is_missing).collect();
-    let line = format!("rotated TLS certificates: {}/{} nodes", nodes.len() - missing.len(), nodes.len());
+    let line = format!(
+        "rotated TLS certificates: {}/{} nodes",
+        nodes.len() - missing.len(),
+        nodes.len()
+    );
     let unreachable = missing.iter().filter(|node| node.status.state == "down");
-    let unreachable: Vec<_> = unreachable.map(|node| node.description.hostname.as_str()).collect();
+    let unreachable: Vec<_> = unreachable
+        .map(|node| node.description.hostname.as_str())
+        .collect();
     match unreachable.as_slice() {
         [] => line,
         unreachable => format!(

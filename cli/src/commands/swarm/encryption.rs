@@ -43,7 +43,13 @@ pub async fn wait(wanted: &str, client: &Client, output: &mut Output) -> Result<
         && let Ok(response) = timeout_at(deadline, client.swarm()).await
     {
         obstacles = match response {
-            Ok(swarm) if swarm.spec.labels.get(ENCRYPTION).is_none_or(|mode| mode != wanted) => {
+            Ok(swarm)
+                if swarm
+                    .spec
+                    .labels
+                    .get(ENCRYPTION)
+                    .is_none_or(|mode| mode != wanted) =>
+            {
                 return Err(CliError::Failed(format!(
                     "encryption was not turned {wanted}: another update has changed the setting"
                 )));
@@ -60,10 +66,15 @@ pub async fn wait(wanted: &str, client: &Client, output: &mut Output) -> Result<
             Ok(swarm) => {
                 let stage = format!("stage {}", swarm.encryption.stage);
                 let waiting = swarm.encryption.waiting.into_iter().take(SHOWN_MAX);
-                std::iter::once(stage).chain(waiting).collect::<Vec<_>>().join("; ")
+                std::iter::once(stage)
+                    .chain(waiting)
+                    .collect::<Vec<_>>()
+                    .join("; ")
             }
             // The switch continues after an election.
-            Err(CliError::Daemon { status: 503, message, .. }) => message,
+            Err(CliError::Daemon {
+                status: 503, message, ..
+            }) => message,
             Err(error) => return Err(error),
         };
         if Instant::now() >= report_at && obstacles != printed {

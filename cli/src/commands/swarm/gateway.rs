@@ -38,17 +38,29 @@ impl GatewayFlags {
     /// Sets the cluster label of each flag that the user specified.
     pub fn apply(&self, labels: &mut Map) {
         let values = [
-            (label::GATEWAY_HTTP_PORT, self.http_port.map(|port| port.to_string())),
-            (label::GATEWAY_HTTPS_PORT, self.https_port.map(|port| port.to_string())),
+            (
+                label::GATEWAY_HTTP_PORT,
+                self.http_port.map(|port| port.to_string()),
+            ),
+            (
+                label::GATEWAY_HTTPS_PORT,
+                self.https_port.map(|port| port.to_string()),
+            ),
             (
                 label::GATEWAY_CONSTRAINT,
-                self.constraint.clone().map(|it| if it.is_empty() { "none".to_owned() } else { it }),
+                self.constraint
+                    .clone()
+                    .map(|it| if it.is_empty() { "none".to_owned() } else { it }),
             ),
             (label::GATEWAY_SUBNET, self.subnet.clone()),
             (label::GATEWAY_TRUSTED_PROXIES, self.trusted_proxies.clone()),
             (label::GATEWAY_PROXY_PROTOCOL, self.proxy_protocol.clone()),
             (label::READINESS_PORT, self.readiness_port.clone()),
         ];
-        labels.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+        labels.extend(
+            values
+                .into_iter()
+                .filter_map(|(key, value)| Some((key.to_owned(), value?))),
+        );
     }
 }

@@ -60,9 +60,14 @@ impl ClusterFlags {
         self.settings.check()?;
         if self.data_path_port != 0 && !(1024..=49151).contains(&self.data_path_port) {
             let port = self.data_path_port;
-            return Err(CliError::Usage(format!("invalid --data-path-port {port}: expected 1024 to 49151")));
+            return Err(CliError::Usage(format!(
+                "invalid --data-path-port {port}: expected 1024 to 49151"
+            )));
         }
-        let Some(pool) = self.default_addr_pool.iter().find(|pool| pool.parse::<ipnet::Ipv4Net>().is_err())
+        let Some(pool) = self
+            .default_addr_pool
+            .iter()
+            .find(|pool| pool.parse::<ipnet::Ipv4Net>().is_err())
         else {
             return Ok(());
         };
@@ -84,13 +89,17 @@ impl ClusterFlags {
 /// `--force-new-cluster` instead.
 pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     args.cluster.settings.check()?;
-    let request =
-        InitRequest { force_new_cluster: args.force_new_cluster, ..request(&args.node, &args.cluster) };
+    let request = InitRequest {
+        force_new_cluster: args.force_new_cluster,
+        ..request(&args.node, &args.cluster)
+    };
     if args.dry_run {
         return Ok(output.raw(&describe_preview(&client.preview_new_cluster(&request).await?))?);
     }
     let node = client.init(&request).await?;
-    output.line(&format!("Swarm initialized: current node ({node}) is now a manager."))?;
+    output.line(&format!(
+        "Swarm initialized: current node ({node}) is now a manager."
+    ))?;
     if !args.force_new_cluster {
         describe_choices(&args.cluster, client, output).await?;
     }
@@ -112,7 +121,10 @@ pub async fn describe_choices(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let swarm = client.swarm().await?;
-    output.line(&encryption::describe_choice(&swarm.encryption, flags.settings.encryption.is_some()))?;
+    output.line(&encryption::describe_choice(
+        &swarm.encryption,
+        flags.settings.encryption.is_some(),
+    ))?;
     Ok(output.line(describe_ipv6(&swarm.spec, flags.settings.ipv6.is_some()))?)
 }
 
@@ -173,8 +185,11 @@ fn describe_preview(cluster: &NewCluster) -> String {
     }
     for manager in &cluster.dropped {
         let details = [&manager.hostname, &manager.node_id, &manager.addr];
-        let details: Vec<_> =
-            details.into_iter().filter(|detail| !detail.is_empty()).map(String::as_str).collect();
+        let details: Vec<_> = details
+            .into_iter()
+            .filter(|detail| !detail.is_empty())
+            .map(String::as_str)
+            .collect();
         let details = if details.is_empty() {
             "a manager with an unknown address".to_owned()
         } else {
@@ -215,7 +230,11 @@ mod tests {
              never have been committed.\n Dropped managers (each must leave the swarm before it can rejoin):\n  n2 abc \
              192.0.2.12:2377\n  a manager with an unknown address\nRun the command without --dry-run to create the new cluster.\n"
         );
-        let single = describe_preview(&NewCluster { index: 5, nodes: 1, ..NewCluster::default() });
+        let single = describe_preview(&NewCluster {
+            index: 5,
+            nodes: 1,
+            ..NewCluster::default()
+        });
         assert!(single.contains(" Dropped managers: none\n"), "{single}");
     }
 
@@ -226,12 +245,22 @@ mod tests {
             #[command(flatten)]
             flags: ClusterFlags,
         }
-        let check = |flag, value| <Line as clap::Parser>::parse_from(["init", flag, value]).flags.check();
-        for (flag, good, bad) in
-            [("--default-addr-pool", "10.64.0.0/12", "junk"), ("--data-path-port", "4790", "22")]
-        {
+        let check = |flag, value| {
+            <Line as clap::Parser>::parse_from(["init", flag, value])
+                .flags
+                .check()
+        };
+        for (flag, good, bad) in [
+            ("--default-addr-pool", "10.64.0.0/12", "junk"),
+            ("--data-path-port", "4790", "22"),
+        ] {
             check(flag, good).unwrap();
-            assert!(check(flag, bad).unwrap_err().to_string().contains(&format!("invalid {flag}")));
+            assert!(
+                check(flag, bad)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(&format!("invalid {flag}"))
+            );
         }
     }
 }

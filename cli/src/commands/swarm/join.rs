@@ -10,10 +10,12 @@ use crate::prompt::read_secret;
 
 /// Arguments of `meshctl swarm join`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  meshctl swarm join --token SWMTKN-1-… 192.0.2.11:2377\n  \
+#[command(
+    after_help = "Examples:\n  meshctl swarm join --token SWMTKN-1-… 192.0.2.11:2377\n  \
     meshctl swarm join --token SWMTKN-1-… manager.example.com\n  \
     meshctl swarm join --token SWMTKN-1-… '[2001:db8::11]:2377'\n  \
-    meshctl swarm join --token - 192.0.2.11:2377 < token.txt")]
+    meshctl swarm join --token - 192.0.2.11:2377 < token.txt"
+)]
 pub struct JoinArgs {
     /// Token for entry into the swarm. Use '-' to read the token from STDIN, so that it is not in the process list
     #[arg(long, value_name = "TOKEN")]
@@ -27,7 +29,11 @@ pub struct JoinArgs {
 
 /// Joins the cluster and prints whether the node joined as a manager or a worker.
 pub async fn run(args: JoinArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let join_token = if args.token == "-" { read_secret("Join token: ", output)? } else { args.token };
+    let join_token = if args.token == "-" {
+        read_secret("Join token: ", output)?
+    } else {
+        args.token
+    };
     if join_token.is_empty() {
         return Err(CliError::Usage(
             "the join token is empty; run `meshctl swarm join-token ROLE` on a manager to display it"

@@ -35,8 +35,14 @@ pub async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> 
     let role = if manager { "manager" } else { "worker" };
     if args.rotate {
         let swarm = client.swarm().await?;
-        let rotate = Rotate { worker: !manager, manager, unlock_key: false };
-        client.update_swarm(swarm.version.index, &swarm.spec, rotate).await?;
+        let rotate = Rotate {
+            worker: !manager,
+            manager,
+            unlock_key: false,
+        };
+        client
+            .update_swarm(swarm.version.index, &swarm.spec, rotate)
+            .await?;
         if !args.quiet {
             output.line(&format!("Successfully rotated {role} join token.\n"))?;
         }
@@ -44,7 +50,9 @@ pub async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> 
     if args.quiet {
         return Ok(output.line(&token(client, manager).await?)?);
     }
-    output.line(&format!("To add a {role} to this swarm, run the following command:\n"))?;
+    output.line(&format!(
+        "To add a {role} to this swarm, run the following command:\n"
+    ))?;
     Ok(output.line(&format!("    {}\n", join_command(client, manager).await?))?)
 }
 

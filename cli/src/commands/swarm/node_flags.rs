@@ -10,7 +10,12 @@ pub struct NodeFlags {
     #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
     pub advertise_addr: String,
     #[arg(help = "Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]")]
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "ADDRESS:PORT",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub listen_addr: String,
     /// Address or interface to use for data path traffic [default: the advertised address]
     #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
@@ -52,6 +57,8 @@ impl NodeFlags {
             ("runtime", self.runtime.as_deref().unwrap_or_default()),
         ];
         let specified = flags.into_iter().filter(|(_, value)| !value.is_empty());
-        specified.map(|(name, value)| format!("--{name}={value}")).collect()
+        specified
+            .map(|(name, value)| format!("--{name}={value}"))
+            .collect()
     }
 }

@@ -23,7 +23,7 @@ pub struct SettingFlags {
     )]
     autolock: Option<bool>,
     /// Block tasks from reaching cloud metadata addresses, such as 169.254.169.254. DNS and tasks on the host network
-    /// are not blocked
+    /// are not blocked [default for a new swarm: true]
     #[arg(
         long,
         value_name = "BOOL",
@@ -33,6 +33,10 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     block_metadata: Option<bool>,
+    /// Destinations that tasks may reach until `backup confirm` ends the rehearsal of a restore, such as
+    /// db.example.com:5432,10.8.0.0/16
+    #[arg(long, value_name = "DESTINATIONS")]
+    rehearsal_egress: Option<String>,
     /// Encrypt and authenticate all task traffic between nodes, over 7946/udp. Nodes behind NAT and IPv6-only nodes
     /// need this [default for a new swarm: on if the node's address is public or IPv6, otherwise off]
     #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
@@ -132,17 +136,34 @@ impl SettingFlags {
             spec.dispatcher.heartbeat_period = heartbeat;
         }
         if let Some(nanos) = self.replace_after {
-            spec.labels.insert(mesh_api::label::REPLACE_AFTER.to_owned(), format!("{nanos}ns"));
+            spec.labels
+                .insert(mesh_api::label::REPLACE_AFTER.to_owned(), format!("{nanos}ns"));
         }
         if let Some(block) = self.block_metadata {
             let value = if block { "on" } else { "off" };
-            spec.labels.insert(mesh_api::label::BLOCK_METADATA.to_owned(), value.to_owned());
+            spec.labels
+                .insert(mesh_api::label::BLOCK_METADATA.to_owned(), value.to_owned());
         }
-        spec.labels
-            .extend(self.policy.clone().map(|mode| (mesh_api::label::DEFAULT_POLICY.to_owned(), mode)));
-        spec.labels
-            .extend(self.encryption.clone().map(|mode| (mesh_api::label::ENCRYPTION.to_owned(), mode)));
-        spec.labels.extend(self.ipv6.clone().map(|mode| (mesh_api::label::IPV6.to_owned(), mode)));
+        spec.labels.extend(
+            self.policy
+                .clone()
+                .map(|mode| (mesh_api::label::DEFAULT_POLICY.to_owned(), mode)),
+        );
+        spec.labels.extend(
+            self.encryption
+                .clone()
+                .map(|mode| (mesh_api::label::ENCRYPTION.to_owned(), mode)),
+        );
+        spec.labels.extend(
+            self.rehearsal_egress
+                .clone()
+                .map(|it| (mesh_api::label::REHEARSAL_EGRESS.to_owned(), it)),
+        );
+        spec.labels.extend(
+            self.ipv6
+                .clone()
+                .map(|mode| (mesh_api::label::IPV6.to_owned(), mode)),
+        );
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);
         }
@@ -192,7 +213,9 @@ mod tests {
     }
 
     fn settings(words: &[&str]) -> SettingFlags {
-        Line::try_parse_from(std::iter::once("x").chain(words.iter().copied())).unwrap().settings
+        Line::try_parse_from(std::iter::once("x").chain(words.iter().copied()))
+            .unwrap()
+            .settings
     }
 
     #[test]
@@ -225,15 +248,23 @@ mod tests {
 
     #[test]
     fn error_message_includes_the_invalid_flag() {
-        for (words, flag) in
-            [(["--max-snapshots=2"], "--max-snapshots"), (["--external-ca=protocol=cfssl"], "--external-ca")]
-        {
+        for (words, flag) in [
+            (["--max-snapshots=2"], "--max-snapshots"),
+            (["--external-ca=protocol=cfssl"], "--external-ca"),
+        ] {
             let message = settings(&words).check().unwrap_err();
-            assert_eq!((message.exit_status(), message.to_string().contains(flag)), (64, true), "{message}");
+            assert_eq!(
+                (message.exit_status(), message.to_string().contains(flag)),
+                (64, true),
+                "{message}"
+            );
         }
-        for word in
-            ["--cert-expiry=soon", "--snapshot-interval=0", "--task-history-limit=x", "--autolock=maybe"]
-        {
+        for word in [
+            "--cert-expiry=soon",
+            "--snapshot-interval=0",
+            "--task-history-limit=x",
+            "--autolock=maybe",
+        ] {
             let message = Line::try_parse_from(["x", word]).unwrap_err().to_string();
             assert!(message.contains(word.split_once('=').unwrap().0), "{message}");
         }

@@ -30,8 +30,13 @@ pub async fn run(args: &UnlockKeyArgs, client: &Client, output: &mut Output) -> 
                     .to_owned(),
             ));
         }
-        let rotate = Rotate { unlock_key: true, ..Rotate::default() };
-        client.update_swarm(swarm.version.index, &swarm.spec, rotate).await?;
+        let rotate = Rotate {
+            unlock_key: true,
+            ..Rotate::default()
+        };
+        client
+            .update_swarm(swarm.version.index, &swarm.spec, rotate)
+            .await?;
         if !args.quiet {
             output.line("Successfully rotated manager unlock key.\n")?;
         }

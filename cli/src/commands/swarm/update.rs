@@ -33,7 +33,9 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     let locked_before = swarm.spec.encryption_config.auto_lock_managers == Some(true);
     let mut spec = swarm.spec.clone();
     args.settings.apply(&mut spec);
-    client.update_swarm(swarm.version.index, &spec, Rotate::default()).await?;
+    client
+        .update_swarm(swarm.version.index, &spec, Rotate::default())
+        .await?;
     output.line("Swarm updated.")?;
     if !locked_before && args.settings.autolock() == Some(true) {
         unlock_key::show(client, output).await?;

@@ -1,6 +1,7 @@
 //! The `meshctl swarm upgrade` commands, which show and complete a rolling upgrade of meshd.
 
 use clap::Subcommand;
+use mesh_api::label::CLIENTS;
 use mesh_api::mesh::{NodeVersions, UpgradeStatus};
 
 use crate::client::Client;
@@ -20,7 +21,11 @@ pub enum Verb {
     },
     /// Upgrade the cluster version once all nodes run the new release. Nodes cannot be downgraded afterwards
     #[command(after_help = "Examples:\n  meshctl swarm upgrade finalize")]
-    Finalize,
+    Finalize {
+        /// Close the ports of databases even if public clients have recently used them
+        #[arg(long)]
+        confirm: bool,
+    },
 }
 
 const ENDPOINT: &str = "/mesh/v1/upgrade";
@@ -35,16 +40,43 @@ const COLUMNS: &[&str] = &["Hostname", "EngineVersion", "Supported", "ClusterVer
 
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let UpgradeStatus { cluster_version: before, nodes, .. } = client.http().get(ENDPOINT).await?;
+    let UpgradeStatus {
+        cluster_version: before,
+        nodes,
+        database_ports,
+        ..
+    } = client.http().get(ENDPOINT).await?;
     match verb {
         Verb::Status { format } => {
+            note_database_ports("Finalizing closes", &database_ports, output);
             let rows = nodes.into_iter().map(|node| row(node, before)).collect();
-            Listing { fields: FIELDS, columns: COLUMNS, rows }
-                .show(&ListArgs { format, ..ListArgs::default() }, output)
+            Listing {
+                fields: FIELDS,
+                columns: COLUMNS,
+                rows,
+            }
+            .show(
+                &ListArgs {
+                    format,
+                    ..ListArgs::default()
+                },
+                output,
+            )
         }
-        Verb::Finalize => {
-            let UpgradeStatus { cluster_version: after, backup, .. } =
-                client.http().post(&format!("{ENDPOINT}/finalize"), &()).await?;
+        Verb::Finalize { confirm } => {
+            let query = if confirm { "?confirm=1" } else { "" };
+            let UpgradeStatus {
+                cluster_version: after,
+                backup,
+                database_ports,
+                ..
+            } = client
+                .http()
+                .post(&format!("{ENDPOINT}/finalize{query}"), &())
+                .await?;
+            if after != before {
+                note_database_ports("Closed", &database_ports, output);
+            }
             if !backup.is_empty() {
                 output.line(&format!("The leader saved a backup as {backup}."))?;
             }
@@ -57,8 +89,29 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     }
 }
 
+fn note_database_ports(verb: &str, ports: &[String], output: &mut Output) {
+    if !ports.is_empty() {
+        output.note(&format!(
+            "{verb} these database ports to public addresses, because their services have no label {CLIENTS}:\n  {}",
+            ports.join("\n  ")
+        ));
+    }
+}
+
 fn row(versions: NodeVersions, cluster_version: u16) -> Row {
-    let NodeVersions { node, engine_version, min_cluster_version: min, max_cluster_version: max } = versions;
-    let supported = if min == max { min.to_string() } else { format!("{min}-{max}") };
-    Row::new(FIELDS, [node, engine_version, supported, cluster_version.to_string()])
+    let NodeVersions {
+        node,
+        engine_version,
+        min_cluster_version: min,
+        max_cluster_version: max,
+    } = versions;
+    let supported = if min == max {
+        min.to_string()
+    } else {
+        format!("{min}-{max}")
+    };
+    Row::new(
+        FIELDS,
+        [node, engine_version, supported, cluster_version.to_string()],
+    )
 }

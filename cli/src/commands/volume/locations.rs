@@ -1,22 +1,17 @@
-//! Finds the nodes that hold a local volume. Each node lists only its own volumes, so this module looks at the mounts
-//! of the cluster's tasks instead.
+//! Finds the nodes that hold a local volume, and the tasks that a volume ties to a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::Node;
 use mesh_api::engine::task::Task;
 use mesh_api::human::short_task_name;
 use mesh_api::label::{Parsed, ServiceValues};
+use mesh_api::mesh::{ClusterVolume, ClusterVolumes};
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
-
-async fn tasks(mut filters: Filters, client: &Client) -> Result<Vec<Task>, CliError> {
-    filters.add("desired-state", "running");
-    client.tasks(&filters).await
-}
 
 /// Returns a sorted list of notes, one for each local volume that ties a task to `node`. `describe` formats a note from
 /// the names of the task and the volume.
@@ -30,7 +25,8 @@ pub async fn volume_notes(
 ) -> Result<Vec<String>, CliError> {
     let mut filters = Filters::default();
     filters.add("node", &node.id);
-    let mut tasks = tasks(filters, client).await?;
+    filters.add("desired-state", "running");
+    let mut tasks = client.tasks(&filters).await?;
     tasks.retain(|task| !task.local_volumes.is_empty() && task.slot_name() != task.node_id);
     if tasks.is_empty() {
         return Ok(Vec::new());
@@ -39,7 +35,9 @@ pub async fn volume_notes(
     let may_move_without_data = |task: &Task| {
         let service = services.iter().find(|service| service.id == task.service_id);
         service.is_some_and(|it| {
-            Parsed::<ServiceValues>::from(it.spec.labels.clone()).parsed().move_without_data
+            Parsed::<ServiceValues>::from(it.spec.labels.clone())
+                .parsed()
+                .move_without_data
         })
     };
     let mut lines = BTreeSet::new();
@@ -50,25 +48,32 @@ pub async fn volume_notes(
     Ok(lines.into_iter().collect())
 }
 
-/// Prints which nodes hold each volume in `names`. A node holds a volume if one of the node's tasks mounts it. Skips
-/// the volumes of the node that meshctl is connected to.
+/// Returns the copies of all volumes on all nodes. Fails on a worker.
+pub async fn copies(client: &Client) -> Result<ClusterVolumes, CliError> {
+    client.http().get("/mesh/v1/volumes").await
+}
+
+/// Returns the hostnames of the nodes that have one of `copies` under the name `name`.
+pub fn nodes_of<'a>(name: &str, copies: &'a [ClusterVolume]) -> Vec<&'a str> {
+    copies
+        .iter()
+        .filter(|it| it.name == name && !it.node.is_empty())
+        .map(|it| it.node.as_str())
+        .collect()
+}
+
+/// Prints which nodes hold each volume in `names`, unless the connected node is one of them.
 pub async fn print_locations(names: &[String], client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let own = client.info().await?.swarm.node_id;
-    let mut nodes: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    for task in tasks(Filters::default(), client).await? {
-        for name in names.iter().filter(|name| task.local_volumes.contains(name)) {
-            nodes.entry(name).or_default().insert(task.node_id.clone());
+    let own = client.info().await?.name;
+    let listed = copies(client).await?;
+    for name in names {
+        let nodes = nodes_of(name, &listed.volumes);
+        if !nodes.is_empty() && !nodes.contains(&own.as_str()) {
+            output.note(&format!(
+                "volume {name} is stored on {}; run the command there",
+                nodes.join(", ")
+            ));
         }
-    }
-    nodes.retain(|_, nodes| !nodes.contains(&own));
-    if nodes.is_empty() {
-        return Ok(());
-    }
-    let known = client.nodes(&Filters::default()).await?;
-    for (volume, ids) in nodes {
-        let hosts = known.iter().filter(|node| ids.contains(&node.id));
-        let hosts: Vec<_> = hosts.map(|node| node.description.hostname.as_str()).collect();
-        output.note(&format!("volume {volume} is stored on {}; run the command there", hosts.join(", ")));
     }
     Ok(())
 }

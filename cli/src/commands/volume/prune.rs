@@ -26,7 +26,11 @@ pub struct PruneArgs {
 
 /// Removes unused volumes after confirmation, and prints their names and the reclaimed disk space.
 pub async fn run(args: &PruneArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let what = if args.all { "all volumes" } else { "anonymous volumes" };
+    let what = if args.all {
+        "all volumes"
+    } else {
+        "anonymous volumes"
+    };
     let warning = format!(
         "WARNING! This will remove {what} not used by at least one task on this node.\n\
          Volumes that a service may need are kept, except for stale copies."
@@ -49,7 +53,10 @@ pub async fn run(args: &PruneArgs, client: &Client, output: &mut Output) -> Resu
         }
         output.line("")?;
     }
-    Ok(output.line(&format!("Total reclaimed space: {}", size(pruned.space_reclaimed)))?)
+    Ok(output.line(&format!(
+        "Total reclaimed space: {}",
+        size(pruned.space_reclaimed)
+    ))?)
 }
 
 /// Formats a size in bytes with decimal units, such as `1.5kB`.

@@ -89,8 +89,11 @@ fn is_stale(volume: &ClusterVolume) -> bool {
 
 /// Starts moving a volume to another node. Unless `--detach` is set, prints the progress until the move ends.
 pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let (name, to, from) =
-        (percent_encode(&args.volume), percent_encode(&args.to), encode(args.from.as_ref()));
+    let (name, to, from) = (
+        percent_encode(&args.volume),
+        percent_encode(&args.to),
+        encode(args.from.as_ref()),
+    );
     let path = format!("/mesh/v1/volumes/{name}/move?to={to}&from={from}");
     let mut status: VolumeMoveStatus = client.http().post(&path, &()).await?;
     let (mut shown, mut failures) = (String::new(), 0);
@@ -103,13 +106,19 @@ pub async fn move_volume(args: &MoveArgs, client: &Client, output: &mut Output) 
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        match client.http().get(&format!("/mesh/v1/volume-moves/{}", status.id)).await {
+        match client
+            .http()
+            .get(&format!("/mesh/v1/volume-moves/{}", status.id))
+            .await
+        {
             Ok(latest) => (status, failures) = (latest, 0),
             Err(_) if failures < FAILURES_MAX => failures += 1,
             Err(error) => return Err(error),
         }
     }
-    let VolumeMoveStatus { volumes, node, error, .. } = status;
+    let VolumeMoveStatus {
+        volumes, node, error, ..
+    } = status;
     if !error.is_empty() {
         return Err(CliError::Failed(format!(
             "cannot move volume {}: {error}; it stays on {node}",
@@ -128,7 +137,12 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
     let node = match &args.node {
         Some(node) => Some(
-            client.node(node).await.map_err(|error| error.or_no_such("node", node))?.description.hostname,
+            client
+                .node(node)
+                .await
+                .map_err(|error| error.or_no_such("node", node))?
+                .description
+                .hostname,
         ),
         None => None,
     };
@@ -145,20 +159,38 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     );
     let mut counter = ByteCounter::new("Saved");
     if to_stdout {
-        let mut pipe = BackupPipe { output, tail: Vec::new() };
-        let saved =
-            client.http().download(&path, |bytes| pipe.write(bytes).map(|()| counter.add(bytes.len()))).await;
+        let mut pipe = BackupPipe {
+            output,
+            tail: Vec::new(),
+        };
+        let saved = client
+            .http()
+            .download(&path, |bytes| {
+                pipe.write(bytes).map(|()| counter.add(bytes.len()))
+            })
+            .await;
         // With `CliError::Output`, a broken pipe would print no message.
-        return saved.and_then(|()| Ok(pipe.finish()?)).map_err(|error| match error {
-            CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
-            other => other,
-        });
+        return saved
+            .and_then(|()| Ok(pipe.finish()?))
+            .map_err(|error| match error {
+                CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
+                other => other,
+            });
     }
     let mut file = OutputFile::create(&args.file, 0o600)?;
-    client.http().download(&path, |bytes| file.write(bytes).map(|()| counter.add(bytes.len()))).await?;
+    client
+        .http()
+        .download(&path, |bytes| {
+            file.write(bytes).map(|()| counter.add(bytes.len()))
+        })
+        .await?;
     drop(counter);
     file.finish()?;
-    Ok(output.line(&format!("Saved volume {} to {}.", args.volume, args.file.display()))?)
+    Ok(output.line(&format!(
+        "Saved volume {} to {}.",
+        args.volume,
+        args.file.display()
+    ))?)
 }
 
 /// A writer of a backup to standard output. The digest follows tar's end marker, so tar may exit without reading it.
@@ -174,7 +206,11 @@ impl BackupPipe<'_> {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.tail.extend_from_slice(bytes);
-        self.output.bytes(self.tail.drain(..self.tail.len().saturating_sub(Self::DIGEST)).as_slice())
+        self.output.bytes(
+            self.tail
+                .drain(..self.tail.len().saturating_sub(Self::DIGEST))
+                .as_slice(),
+        )
     }
 
     fn finish(self) -> io::Result<()> {
@@ -193,21 +229,48 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     };
     let (name, node) = (percent_encode(&args.volume), encode(args.node.as_ref()));
     let path = format!("/mesh/v1/volumes/{name}/archive?node={node}&force={}", args.force);
-    let restored =
-        client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
+    let restored = client
+        .http()
+        .upload(
+            Method::PUT,
+            &path,
+            archive.with_progress(ByteCounter::new("Sent")),
+        )
+        .await?;
     report_restore(&args.volume, restored, args.detach, client, output).await
+}
+
+/// Returns the word for `place`, which is the path of a directory or the name of a volume.
+pub fn place_kind(place: &str) -> &'static str {
+    if place.starts_with('/') {
+        "directory"
+    } else {
+        "volume"
+    }
 }
 
 /// Prints the effects of the restore of `volume`, and waits for its services. Fails if one of them does not run again.
 pub async fn report_restore(
     volume: &str,
-    VolumeRestored { node, stopped, restarted, previous, lacks_digest, services, warnings }: VolumeRestored,
+    VolumeRestored {
+        node,
+        stopped,
+        restarted,
+        previous,
+        lacks_digest,
+        services,
+        warnings,
+    }: VolumeRestored,
     detach: bool,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
     for task in stopped {
-        let action = if restarted.contains(&task) { "restarting" } else { "stopped" };
+        let action = if restarted.contains(&task) {
+            "restarting"
+        } else {
+            "stopped"
+        };
         output.note(&format!("{action} {task}, which used the old contents"));
     }
     if lacks_digest {
@@ -215,14 +278,17 @@ pub async fn report_restore(
     }
     if !previous.is_empty() {
         output.note(&format!(
-            "kept the old contents as the stale volume {previous}; to delete it, run `meshctl volume rm {previous}` \
-             on {node}"
+            "kept the old contents as the stale volume {previous}; to delete it, run `meshctl volume rm \
+             --node {node} {previous}`"
         ));
     }
     // Warn about tasks that use a volume with the same name on another node. Ignore a failure to list the volumes,
     // because the restore has already succeeded.
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await.unwrap_or_default();
-    for other in volumes.iter().filter(|other| other.name == volume && other.node != node) {
+    for other in volumes
+        .iter()
+        .filter(|other| other.name == volume && other.node != node)
+    {
         for task in &other.tasks {
             output.note(&if other.scope == "cluster" {
                 format!(
@@ -230,11 +296,15 @@ pub async fn report_restore(
                     other.node
                 )
             } else {
-                format!("warning: task {task} still uses the other volume of this name on {}", other.node)
+                format!(
+                    "warning: task {task} still uses the other volume of this name on {}",
+                    other.node
+                )
             });
         }
     }
-    output.line(&format!("Restored volume {volume} on {node}."))?;
+    let kind = place_kind(volume);
+    output.line(&format!("Restored {kind} {volume} on {node}."))?;
     for warning in warnings {
         output.note(&format!("warning: {warning}"));
     }
@@ -242,8 +312,20 @@ pub async fn report_restore(
     for name in &services {
         found.push(client.service(name).await?);
     }
-    let changes: Vec<_> = found.iter().map(|it| ServiceChange::of(it, &it.spec.name)).collect();
-    wait_for_services(&changes, WaitFlags { detach, ..WaitFlags::default() }, client, output).await
+    let changes: Vec<_> = found
+        .iter()
+        .map(|it| ServiceChange::of(it, &it.spec.name))
+        .collect();
+    wait_for_services(
+        &changes,
+        WaitFlags {
+            detach,
+            ..WaitFlags::default()
+        },
+        client,
+        output,
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -255,7 +337,10 @@ mod tests {
         for (unread, succeeds) in [(512, true), (513, false)] {
             let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
             let mut output = Output::to(writer, io::sink());
-            let mut pipe = BackupPipe { output: &mut output, tail: Vec::new() };
+            let mut pipe = BackupPipe {
+                output: &mut output,
+                tail: Vec::new(),
+            };
             pipe.write(&[0; 1024]).unwrap();
             reader.shutdown(std::net::Shutdown::Read).unwrap();
             let rest = vec![0; unread - pipe.tail.len()];

@@ -24,12 +24,16 @@ pub struct UseArgs {
 /// Selects a volume's current copy. The command deletes no files.
 pub async fn run(args: &UseArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let UseArgs { volume, node, empty } = args;
-    let (name, holder) = (percent_encode(volume), percent_encode(node.as_deref().unwrap_or_default()));
+    let (name, holder) = (
+        percent_encode(volume),
+        percent_encode(node.as_deref().unwrap_or_default()),
+    );
     let path = format!("/mesh/v1/volumes/{name}/use?node={holder}&empty={empty}");
     client.http().post::<serde_json::Value>(&path, &()).await?;
-    let outcome = node
-        .as_ref()
-        .map_or_else(|| "start empty".to_owned(), |node| format!("continue with the copy on {node}"));
+    let outcome = node.as_ref().map_or_else(
+        || "start empty".to_owned(),
+        |node| format!("continue with the copy on {node}"),
+    );
     Ok(output.line(&format!(
         "Volume {volume} will {outcome}. Any other copies stay on their nodes until you remove them."
     ))?)

@@ -48,7 +48,16 @@ static NO_VALUE: LazyLock<Arc<str>> = LazyLock::new(|| String::new().into());
 /// JSON cannot be deserialized as `T`.
 pub fn typed<T: DeserializeOwned>(json: &Json) -> Value {
     let mut value = Value::Nil;
-    if T::deserialize(Recorder { json, value: &mut value }).is_ok() { value } else { untyped(json) }
+    if T::deserialize(Recorder {
+        json,
+        value: &mut value,
+    })
+    .is_ok()
+    {
+        value
+    } else {
+        untyped(json)
+    }
 }
 
 /// Converts JSON to maps, lists and scalars.
@@ -56,7 +65,9 @@ pub fn untyped(json: &Json) -> Value {
     match json {
         Json::Null => Value::Nil,
         Json::Bool(flag) => Value::Bool(*flag),
-        Json::Number(number) => number.as_i64().map_or_else(|| number.as_f64().to_value(), Value::Int),
+        Json::Number(number) => number
+            .as_i64()
+            .map_or_else(|| number.as_f64().to_value(), Value::Int),
         Json::String(text) => text.to_value(),
         Json::Array(items) => Value::List(items.iter().map(untyped).collect()),
         Json::Object(fields) => map(fields.iter().map(|(key, json)| (key.as_str(), untyped(json)))),
@@ -66,9 +77,14 @@ pub fn untyped(json: &Json) -> Value {
 /// Evaluates `.name`. As in Go, a missing struct field is an error, and a missing map key prints as `<no value>`.
 pub fn field(value: &Value, name: &str) -> Result<Value, String> {
     if let Value::Map(map) = value {
-        return Ok(map.get(name).cloned().unwrap_or_else(|| Value::String(NO_VALUE.clone())));
+        return Ok(map
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| Value::String(NO_VALUE.clone())));
     }
-    let Some([Value::Map(fields), ..]) = struct_parts(value) else { return map_field(value, name) };
+    let Some([Value::Map(fields), ..]) = struct_parts(value) else {
+        return map_field(value, name);
+    };
     // Look up the JSON key for a Go field name, ignoring case. For example, the field `ID` has the key `Id`, and
     // `TimeNano` has `timeNano`.
     let is_alias = |key: &&Arc<str>| name.starts_with(char::is_uppercase) && key.eq_ignore_ascii_case(name);
@@ -113,14 +129,17 @@ pub fn to_json(value: &Value) -> String {
 
 /// Builds a template map value from key-value pairs.
 pub fn map<'a>(entries: impl Iterator<Item = (&'a str, Value)>) -> Value {
-    Value::Map(Arc::new(entries.map(|(key, value)| (key.into(), value)).collect()))
+    Value::Map(Arc::new(
+        entries.map(|(key, value)| (key.into(), value)).collect(),
+    ))
 }
 
 /// Encodes `entries` as a JSON object. Skips entries that are template methods, such as `.Label`.
 fn json_object<'a>(entries: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
     let entries = entries.filter(|(_, value)| !value.is_function() || struct_parts(value).is_some());
-    let entries: Vec<_> =
-        entries.map(|(key, value)| format!("{}:{}", Json::from(key), to_json(value))).collect();
+    let entries: Vec<_> = entries
+        .map(|(key, value)| format!("{}:{}", Json::from(key), to_json(value)))
+        .collect();
     format!("{{{}}}", entries.join(","))
 }
 
@@ -132,8 +151,12 @@ fn new_struct(fields: Value, text: &str, json: &str) -> Value {
 /// Unpacks a template value that `new_struct` built to represent a Go struct. Returns the struct's fields as a map, the
 /// text that Go's `%v` prints for it, and its JSON. Returns `None` for any other value.
 fn struct_parts(value: &Value) -> Option<[Value; 3]> {
-    let Value::Function(function) = value else { return None };
-    let Ok(Value::List(parts)) = function(&[]) else { return None };
+    let Value::Function(function) = value else {
+        return None;
+    };
+    let Ok(Value::List(parts)) = function(&[]) else {
+        return None;
+    };
     parts.to_vec().try_into().ok()
 }
 
@@ -149,13 +172,21 @@ fn with_go_type(parent: &str, name: &str, value: Value) -> Value {
     match &value {
         Value::Int(nanos) if DURATIONS.contains(&name) => Value::Uint(nanos.cast_unsigned()),
         Value::String(encoded) if (parent, name) == ("ContentSpec", "Data") => {
-            let text =
-                BASE64_STANDARD.decode(&**encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-            new_struct(text.as_deref().unwrap_or(encoded).to_value(), encoded, &to_json(&value))
+            let text = BASE64_STANDARD
+                .decode(&**encoded)
+                .ok()
+                .and_then(|bytes| String::from_utf8(bytes).ok());
+            new_struct(
+                text.as_deref().unwrap_or(encoded).to_value(),
+                encoded,
+                &to_json(&value),
+            )
         }
-        Value::String(time) if is_time => {
-            new_struct(map(std::iter::empty()), &go_time(time).to_uppercase(), &to_json(&value))
-        }
+        Value::String(time) if is_time => new_struct(
+            map(std::iter::empty()),
+            &go_time(time).to_uppercase(),
+            &to_json(&value),
+        ),
         _ => value,
     }
 }
@@ -178,13 +209,24 @@ impl<'a> Recorder<'a> {
         visitor: V,
     ) -> Result<(V::Value, Entries<'a>), Error> {
         let mut entries: Vec<_> = keys.into_iter().map(|key| (key, Value::Nil)).collect();
-        let recorders =
-            entries.iter_mut().map(|(key, value)| (*key, Recorder { json: &self.json[*key], value }));
+        let recorders = entries.iter_mut().map(|(key, value)| {
+            (
+                *key,
+                Recorder {
+                    json: &self.json[*key],
+                    value,
+                },
+            )
+        });
         Ok((visitor.visit_map(MapDeserializer::new(recorders))?, entries))
     }
 
     fn keys(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.json.as_object().into_iter().flatten().map(|(key, _)| key.as_str())
+        self.json
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(key, _)| key.as_str())
     }
 }
 
@@ -207,7 +249,10 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let result = visitor.visit_some(Recorder { json: self.json, value: self.value });
+        let result = visitor.visit_some(Recorder {
+            json: self.json,
+            value: self.value,
+        });
         if self.json.is_null() && !matches!(self.value, Value::List(_) | Value::Map(_)) {
             *self.value = Value::Nil;
         }
@@ -217,16 +262,26 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let items = self.json.as_array().map_or(&[][..], Vec::as_slice);
         let mut values = vec![Value::Nil; items.len()];
-        let recorders = items.iter().zip(&mut values).map(|(json, value)| Recorder { json, value });
+        let recorders = items
+            .iter()
+            .zip(&mut values)
+            .map(|(json, value)| Recorder { json, value });
         let result = visitor.visit_seq(SeqDeserializer::new(recorders));
-        *self.value = Value::List(if self.json.is_null() { NIL_SLICE.clone() } else { values.into() });
+        *self.value = Value::List(if self.json.is_null() {
+            NIL_SLICE.clone()
+        } else {
+            values.into()
+        });
         result
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let (result, entries) = self.visit_entries(self.keys().collect(), visitor)?;
-        *self.value =
-            if self.json.is_null() { Value::Map(NIL_MAP.clone()) } else { map(entries.into_iter()) };
+        *self.value = if self.json.is_null() {
+            Value::Map(NIL_MAP.clone())
+        } else {
+            map(entries.into_iter())
+        };
         Ok(result)
     }
 
@@ -254,7 +309,11 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
     ) -> Result<V::Value, Error> {
         *self.value = untyped(self.json);
         // Any variant serves for an omitted field, because templates see only the recorded value.
-        let json = if self.json.is_null() { variants.first().copied().into() } else { self.json.clone() };
+        let json = if self.json.is_null() {
+            variants.first().copied().into()
+        } else {
+            self.json.clone()
+        };
         json.deserialize_enum(name, variants, visitor)
     }
 
@@ -279,15 +338,24 @@ impl IntoDeserializer<'_, Error> for Recorder<'_> {
 }
 
 fn record_struct(name: &str, json: &Json, fields: Entries<'_>) -> Value {
-    let fields: Vec<_> =
-        fields.into_iter().map(|(key, value)| (key, with_go_type(name, key, value))).collect();
-    let texts: Vec<_> = fields.iter().map(|(_, value)| display(value).to_string()).collect();
+    let fields: Vec<_> = fields
+        .into_iter()
+        .map(|(key, value)| (key, with_go_type(name, key, value)))
+        .collect();
+    let texts: Vec<_> = fields
+        .iter()
+        .map(|(_, value)| display(value).to_string())
+        .collect();
     // Build the struct's JSON form from the fields that were present in the daemon's response. The result matches
     // Docker's JSON, because the daemon omits the same fields as Go's `omitempty`.
     let sent = fields.iter().filter(|(key, _)| json.get(key).is_some());
     let json = json_object(sent.map(|(key, value)| (*key, value)));
     // Print a struct as `{a b}`, as Go does. The exception is Docker's `Version` struct, whose `String` method prints
     // only its `Index` field.
-    let text = if name == "Version" { texts.concat() } else { format!("{{{}}}", texts.join(" ")) };
+    let text = if name == "Version" {
+        texts.concat()
+    } else {
+        format!("{{{}}}", texts.join(" "))
+    };
     new_struct(map(fields.into_iter()), &text, &json)
 }

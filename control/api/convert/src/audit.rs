@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::object::WebhookType;
-use mesh_core::secret::SecretString;
 use mesh_core::store::{AuditRecord, Key, Object, Store, Transaction, Write};
-use mesh_core::user::Users;
+use mesh_model::object::WebhookType;
+use mesh_model::secret::SecretString;
+use mesh_model::user::Users;
 use serde_json::{Value, json};
 
 use crate::{cluster, service};
@@ -44,7 +44,13 @@ pub fn records(store: &Store, transaction: &Transaction) -> Vec<AuditRecord> {
             _ => records.extend(compare(old.as_ref(), new)),
         }
     }
-    records.into_iter().map(|record| AuditRecord { at: transaction.at, ..record }).collect()
+    records
+        .into_iter()
+        .map(|record| AuditRecord {
+            at: transaction.at,
+            ..record
+        })
+        .collect()
 }
 
 fn compare(old: Option<&Object>, new: Option<&Object>) -> Option<AuditRecord> {
@@ -55,13 +61,22 @@ fn compare(old: Option<&Object>, new: Option<&Object>) -> Option<AuditRecord> {
         (Some(_), Some(updated)) => {
             let mut fields = Vec::new();
             add_changed_fields("", &values(old?), &values(new?), &mut fields);
-            (!fields.is_empty()).then(|| AuditRecord { fields, ..record("update", updated) })
+            (!fields.is_empty()).then(|| AuditRecord {
+                fields,
+                ..record("update", updated)
+            })
         }
     }
 }
 
 fn record(action: &str, Subject { kind, id, name }: Subject) -> AuditRecord {
-    AuditRecord { action: action.to_owned(), kind: kind.to_owned(), id, name, ..AuditRecord::default() }
+    AuditRecord {
+        action: action.to_owned(),
+        kind: kind.to_owned(),
+        id,
+        name,
+        ..AuditRecord::default()
+    }
 }
 
 /// Adds the dotted path of each field that differs. An array counts as one field.
@@ -69,14 +84,21 @@ fn add_changed_fields(path: &str, old: &Value, new: &Value, changed: &mut Vec<St
     if old == new {
         return;
     }
-    let keys: BTreeSet<_> =
-        [old, new].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys()).collect();
+    let keys: BTreeSet<_> = [old, new]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(|fields| fields.keys())
+        .collect();
     if keys.is_empty() || MAPS.iter().any(|map| path.ends_with(map)) {
         changed.push(path.to_owned());
         return;
     }
     for key in keys {
-        let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+        let path = if path.is_empty() {
+            key.clone()
+        } else {
+            format!("{path}.{key}")
+        };
         add_changed_fields(&path, &old[key], &new[key], changed);
     }
 }
@@ -89,14 +111,20 @@ fn stored(store: &Store, key: Key) -> Option<Object> {
 fn subject(object: &Object) -> Option<Subject> {
     let (kind, id, name) = match object {
         Object::Cluster(it) => ("cluster", it.id.to_string(), "default".to_owned()),
-        Object::Node(it) => {
-            ("node", it.id.to_string(), it.spec.name.as_ref().unwrap_or(&it.description.hostname).clone())
-        }
+        Object::Node(it) => (
+            "node",
+            it.id.to_string(),
+            it.spec.name.as_ref().unwrap_or(&it.description.hostname).clone(),
+        ),
         Object::Network(it) if !it.is_removed => ("network", it.id.to_string(), it.spec.name.to_string()),
         Object::Service(it) => ("service", it.id.to_string(), it.spec.name.to_string()),
         Object::Secret(it) => ("secret", it.id.to_string(), it.spec.name.to_string()),
         Object::Config(it) => ("config", it.id.to_string(), it.spec.name.to_string()),
-        Object::VolumeSet(it) => ("volume", it.id.to_string(), it.names.first().cloned().unwrap_or_default()),
+        Object::VolumeSet(it) => (
+            "volume",
+            it.id.to_string(),
+            it.names.first().cloned().unwrap_or_default(),
+        ),
         Object::Volume(it) => ("volume", it.key().to_string(), it.name.clone()),
         Object::Certificate(it) => ("certificate", it.key().to_string(), it.host.to_string()),
         Object::Revision(it) => ("revision", it.number.to_string(), it.stack.clone()),
@@ -111,7 +139,11 @@ fn missing_users(users: Option<&Users>, others: Option<&Users>) -> impl Iterator
     let names = users.into_iter().flat_map(|users| users.by_name.keys());
     names
         .filter(move |name| !others.is_some_and(|others| others.by_name.contains_key(*name)))
-        .map(|name| Subject { kind: "user", id: name.to_string(), name: name.to_string() })
+        .map(|name| Subject {
+            kind: "user",
+            id: name.to_string(),
+            name: name.to_string(),
+        })
 }
 
 /// Returns the fields of `object` that a client can change. The values can be confidential, so they are only compared

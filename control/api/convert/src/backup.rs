@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 
 use mesh_api::backup::settings::{CLIENT_CERTIFICATE, GOOGLE_KEY, Passing, Refused};
 use mesh_api::backup::{
-    BackupRun, BackupSnapshot, BackupStatus, PendingRestore, RepositoryAccess, password_in,
+    BackupContent, BackupRun, BackupSnapshot, BackupStatus, HOST_PREFIX, PendingRestore, RepositoryAccess,
+    password_in,
 };
-use mesh_core::backups::{Snapshot, restore};
-use mesh_core::object::{self, BackupSettings, Backups, PendingItem, Repository};
-use mesh_core::secret::SecretString;
+use mesh_core::features::backups::Snapshot;
+use mesh_core::features::data::{Piece, Saving};
 use mesh_core::store::Store;
+use mesh_model::object::{self, BackupSettings, Backups, PendingItem, Repository};
+use mesh_model::secret::SecretString;
+use mesh_model::time::Timestamp;
+use mesh_status::backup::obstacle;
 use serde_json::Value;
 
 use crate::{ConvertError, time_text};
@@ -17,20 +21,29 @@ use crate::{ConvertError, time_text};
 /// Maximum total size of a repository's location and credentials, in bytes.
 const ACCESS_MAX: usize = 100 << 10;
 
-/// The start of a snapshot's host, which the cluster's ID follows.
-pub const HOST_PREFIX: &str = "mesh-";
-
 const SCHEMES: [&str; 7] = ["s3", "sftp", "b2", "azure", "gs", "swift", "rest"];
 
 /// Validates the location and the credentials of a repository. No error quotes them.
 pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError> {
-    let RepositoryAccess { location, password, variables, files, options, ssh_key, ssh_known_hosts } = access;
+    let RepositoryAccess {
+        location,
+        password,
+        variables,
+        files,
+        options,
+        ssh_key,
+        ssh_known_hosts,
+    } = access;
     let refuse = |reason: &str| Err(ConvertError::field("Repository", reason));
     let scheme = location.split_once(':').map_or("", |(scheme, _)| scheme);
     let texts = || {
-        [location, password, ssh_key, ssh_known_hosts]
-            .into_iter()
-            .chain(variables.iter().chain(files).chain(options).flat_map(<[_; 2]>::from))
+        [location, password, ssh_key, ssh_known_hosts].into_iter().chain(
+            variables
+                .iter()
+                .chain(files)
+                .chain(options)
+                .flat_map(<[_; 2]>::from),
+        )
     };
     let is_sftp = scheme == "sftp";
     if !SCHEMES.contains(&scheme) && !location.starts_with('/') {
@@ -39,14 +52,22 @@ pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError>
             SCHEMES.join(":, ")
         ));
     } else if is_sftp
-        && location["sftp:".len()..].trim_start_matches('/').split('@').any(|it| it.starts_with('-'))
+        && location["sftp:".len()..]
+            .trim_start_matches('/')
+            .split('@')
+            .any(|it| it.starts_with('-'))
     {
         return refuse("the user or the host starts with a hyphen");
     } else if password.is_empty() {
         return refuse("the password is empty");
     } else if texts().map(String::len).sum::<usize>() > ACCESS_MAX || texts().any(|it| it.contains('\0')) {
-        return refuse(&format!("the credentials contain a null byte or are larger than {ACCESS_MAX} bytes"));
-    } else if [ssh_key, ssh_known_hosts].iter().any(|it| it.is_empty() == is_sftp) {
+        return refuse(&format!(
+            "the credentials contain a null byte or are larger than {ACCESS_MAX} bytes"
+        ));
+    } else if [ssh_key, ssh_known_hosts]
+        .iter()
+        .any(|it| it.is_empty() == is_sftp)
+    {
         return refuse("SFTP needs a private key and known hosts, and other kinds of storage accept neither");
     }
     check_settings(access)?;
@@ -62,7 +83,10 @@ pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError>
 }
 
 fn secrets(values: &BTreeMap<String, String>) -> BTreeMap<String, SecretString> {
-    values.iter().map(|(name, value)| (name.clone(), SecretString::new(value))).collect()
+    values
+        .iter()
+        .map(|(name, value)| (name.clone(), SecretString::new(value)))
+        .collect()
 }
 
 /// Fails if a variable, a file or an option must not reach restic.
@@ -86,7 +110,9 @@ fn check_settings(access: &RepositoryAccess) -> Result<(), ConvertError> {
         check_file(name, contents).map_err(|reason| refuse(name, &reason))?;
     }
     for (name, value) in &access.options {
-        access.check_option(name, value).map_err(|reason| refuse(name, &reason))?;
+        access
+            .check_option(name, value)
+            .map_err(|reason| refuse(name, &reason))?;
     }
     Ok(())
 }
@@ -123,14 +149,23 @@ pub fn prune_command(store: &Store, settings: &BackupSettings) -> String {
 /// Returns the repository's location without any password.
 pub fn location(repository: &Repository) -> String {
     let location = repository.location.expose();
-    password_in(location).map_or(location.to_owned(), |it| location.replace(&format!("{it}@"), "***@"))
+    password_in(location).map_or(location.to_owned(), |it| {
+        location.replace(&format!("{it}@"), "***@")
+    })
 }
 
 pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
     let settings = &backups.settings;
-    let next_run =
-        backups.next_run.into_iter().chain(backups.retry_at).min().filter(|_| !store.is_rehearsal());
-    let pending = |it| PendingRestore { obstacle: obstacle(store, it).unwrap_or_default(), ..pending(it) };
+    let next_run = backups
+        .next_run
+        .into_iter()
+        .chain(backups.retry_at)
+        .min()
+        .filter(|_| !store.is_rehearsal());
+    let pending = |it| PendingRestore {
+        obstacle: obstacle(store, it).unwrap_or_default(),
+        ..pending(it)
+    };
     BackupStatus {
         repository: location(&backups.repository),
         schedule: settings.schedule.clone(),
@@ -138,19 +173,46 @@ pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
         keep_daily: settings.keep_daily,
         keep_weekly: settings.keep_weekly,
         keep_monthly: settings.keep_monthly,
-        prune_command: if backups.is_append_only { prune_command(store, settings) } else { String::new() },
+        prune_command: if backups.is_append_only {
+            prune_command(store, settings)
+        } else {
+            String::new()
+        },
         next_run: next_run.map(time_text).unwrap_or_default(),
         running: backups.running.as_ref().map(run),
         last_run: backups.last_run.as_ref().map(run),
         is_rehearsal: store.is_rehearsal(),
         is_holding_node: !backups.held_nodes.is_empty(),
         pending: backups.pending.iter().map(pending).collect(),
-        warnings: Vec::new(),
+        ..BackupStatus::default()
+    }
+}
+
+/// Describes a piece of the inventory, which has `size` bytes.
+pub fn content(store: &Store, piece: &Piece, size: Option<u64>) -> BackupContent {
+    let (omission, next) = match &piece.saving {
+        Saving::From { .. } => Default::default(),
+        Saving::Excluded => ("it has the label mesh.backup=off".to_owned(), String::new()),
+        Saving::Omitted(omission) => (omission.to_string(), piece.next_step(store, *omission)),
+        Saving::Fails(reason) => (reason.clone(), String::new()),
+    };
+    BackupContent {
+        item: piece.to_string(),
+        size,
+        omission,
+        next,
     }
 }
 
 fn run(run: &object::BackupRun) -> BackupRun {
-    let object::BackupRun { number, started_at, volumes, images, added, .. } = *run;
+    let object::BackupRun {
+        number,
+        started_at,
+        volumes,
+        images,
+        added,
+        ..
+    } = *run;
     BackupRun {
         number,
         started_at: time_text(started_at),
@@ -171,20 +233,9 @@ pub fn pending(it: &PendingItem) -> PendingRestore {
     }
 }
 
-/// Returns the reason why the restore of an item has failed, or cannot start without a user's help.
-pub fn obstacle(store: &Store, pending: &PendingItem) -> Option<String> {
-    let has_no_node =
-        restore::target(store, None).is_some() && restore::destination(store, pending).is_none();
-    let waits = if pending.needs_namesake {
-        "it is restored when a node with its hostname joins, or by `meshctl backup restore --node NODE`"
-    } else {
-        "no active node meets the constraints of its services; it is restored when such a node joins"
-    };
-    pending.failure.as_ref().map(|(_, error)| error.clone()).or(has_no_node.then(|| waits.to_owned()))
-}
-
-pub fn snapshot(it: Snapshot) -> BackupSnapshot {
+pub fn snapshot(it: Snapshot, now: Timestamp) -> BackupSnapshot {
     BackupSnapshot {
+        is_in_future: it.is_in_future(now),
         id: it.id,
         cluster_id: it.cluster,
         time: time_text(it.at),
@@ -228,24 +279,42 @@ mod tests {
         assert!(error.contains("reads no path"), "{error}");
         let with_file = |name: &str, contents: &str| {
             let files = [(name.to_owned(), contents.to_owned())].into();
-            repository(&RepositoryAccess { files, ..access("gs:a:/", "GOOGLE_PROJECT_ID") })
+            repository(&RepositoryAccess {
+                files,
+                ..access("gs:a:/", "GOOGLE_PROJECT_ID")
+            })
         };
         let key = r#"{"type": "service_account"}"#;
-        assert_eq!(with_file(GOOGLE_KEY, key).unwrap().files[GOOGLE_KEY].expose(), key);
+        assert_eq!(
+            with_file(GOOGLE_KEY, key).unwrap().files[GOOGLE_KEY].expose(),
+            key
+        );
         for (name, contents) in [
-            (GOOGLE_KEY, r#"{"type": "external_account", "credential_source": {"file": "/hunter2"}}"#),
+            (
+                GOOGLE_KEY,
+                r#"{"type": "external_account", "credential_source": {"file": "/hunter2"}}"#,
+            ),
             ("RESTIC_CACERT", "hunter2"),
             (CLIENT_CERTIFICATE, "-----BEGIN CERTIFICATE-----hunter2"),
             ("../passwd", "-----BEGIN CERTIFICATE-----hunter2"),
         ] {
-            assert!(!with_file(name, contents).unwrap_err().to_string().contains("hunter2"), "{name}");
+            assert!(
+                !with_file(name, contents)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("hunter2"),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn shown_location_has_no_password() {
-        let stored =
-            repository(&access("rest:https://me:hun/ter@2@host:8000/a", "RESTIC_REST_USERNAME")).unwrap();
+        let stored = repository(&access(
+            "rest:https://me:hun/ter@2@host:8000/a",
+            "RESTIC_REST_USERNAME",
+        ))
+        .unwrap();
         assert_eq!(location(&stored), "rest:https://me:***@host:8000/a");
     }
 }

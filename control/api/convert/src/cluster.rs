@@ -10,8 +10,8 @@ use mesh_api::engine::swarm::{
 };
 use mesh_api::engine::{Version, is_empty_value};
 use mesh_api::label::{INGRESS_REPLY, REPLACE_AFTER};
-use mesh_core::object::Cluster;
-use mesh_core::spec::{ClusterSpec, IngressReply, RaftTicks};
+use mesh_model::object::Cluster;
+use mesh_model::spec::{ClusterSpec, IngressReply, RaftTicks};
 use serde_json::Value;
 
 use super::ConvertError;
@@ -44,7 +44,10 @@ pub fn init_spec(request: &InitRequest) -> Result<ClusterSpec, ConvertError> {
 pub fn check_force_new_cluster(request: &InitRequest) -> Result<(), ConvertError> {
     const FIXED: &str = "the setting cannot be changed after the cluster was created";
     const UPDATE: &str = "use `swarm update` afterwards";
-    let mut spec = SwarmSpec { name: String::new(), ..request.spec.clone() };
+    let mut spec = SwarmSpec {
+        name: String::new(),
+        ..request.spec.clone()
+    };
     let autolock =
         spec.encryption_config.auto_lock_managers.take() == Some(true) || request.auto_lock_managers;
     let default_size = u32::from(ClusterSpec::default().subnet_prefix_len);
@@ -52,10 +55,22 @@ pub fn check_force_new_cluster(request: &InitRequest) -> Result<(), ConvertError
         ("AutoLockManagers", autolock, UPDATE),
         ("Spec", spec != SwarmSpec::default(), UPDATE),
         ("DefaultAddrPool", !request.default_addr_pool.is_empty(), FIXED),
-        ("SubnetSize", ![0, default_size].contains(&request.subnet_size), FIXED),
+        (
+            "SubnetSize",
+            ![0, default_size].contains(&request.subnet_size),
+            FIXED,
+        ),
         ("DataPathPort", request.data_path_port != 0, FIXED),
-        ("Availability", !matches!(&*request.availability, "" | "active"), "use `node update` afterwards"),
-        ("Runtime", !request.runtime.is_empty(), "drain the node and restart meshd with --runtime"),
+        (
+            "Availability",
+            !matches!(&*request.availability, "" | "active"),
+            "use `node update` afterwards",
+        ),
+        (
+            "Runtime",
+            !request.runtime.is_empty(),
+            "drain the node and restart meshd with --runtime",
+        ),
     ] {
         if is_set {
             return Err(ConvertError::field(
@@ -74,7 +89,10 @@ fn pool(ranges: &[String]) -> Result<Vec<IpNet>, ConvertError> {
         let net = network::subnet(&field, text)?.ok_or_else(|| {
             ConvertError::field(&field, "expected a subnet in CIDR notation, such as 10.0.0.0/8")
         })?;
-        if let Some(other) = pool.iter().find(|other| other.contains(&net) || net.contains(*other)) {
+        if let Some(other) = pool
+            .iter()
+            .find(|other| other.contains(&net) || net.contains(*other))
+        {
             return Err(ConvertError::field(field, format!("{net} overlaps {other}")));
         }
         pool.push(net);
@@ -87,7 +105,9 @@ fn prefix_len(size: u32, pool: &[IpNet]) -> Result<u8, ConvertError> {
     let len = u8::try_from(size).ok().filter(|len| (1..=29).contains(len));
     let len = len.ok_or_else(|| invalid(format!("{size} is not between 1 and 29")))?;
     match pool.iter().find(|net| net.prefix_len() > len) {
-        Some(net) => Err(invalid(format!("a /{len} subnet is larger than the address pool {net}"))),
+        Some(net) => Err(invalid(format!(
+            "a /{len} subnet is larger than the address pool {net}"
+        ))),
         None => Ok(len),
     }
 }
@@ -110,10 +130,14 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
     spec.labels = labels("Labels", &wire.labels)?;
     spec.ingress_reply = spec.labels.parsed().ingress_reply;
     spec.replace_after = spec.labels.parsed().replace_after;
-    spec.labels.edit(|labels| labels.retain(|key, _| key != INGRESS_REPLY && key != REPLACE_AFTER));
+    spec.labels
+        .edit(|labels| labels.retain(|key, _| key != INGRESS_REPLY && key != REPLACE_AFTER));
     if let Some(limit) = wire.orchestration.task_history_retention_limit {
         spec.task_history_limit = u64::try_from(limit).map_err(|_| {
-            ConvertError::field("Orchestration.TaskHistoryRetentionLimit", format!("{limit} is negative"))
+            ConvertError::field(
+                "Orchestration.TaskHistoryRetentionLimit",
+                format!("{limit} is negative"),
+            )
         })?;
     }
     if wire.dispatcher.heartbeat_period != 0 {
@@ -133,8 +157,11 @@ pub fn change(spec: &mut ClusterSpec, wire: &SwarmSpec) -> Result<(), ConvertErr
         spec.entries_kept = wire.raft.log_entries_for_slow_followers;
     }
     if wire.raft.election_tick != 0 {
-        spec.raft_ticks.election =
-            ticks("Raft.ElectionTick", wire.raft.election_tick, RaftTicks::ELECTION_RANGE)?;
+        spec.raft_ticks.election = ticks(
+            "Raft.ElectionTick",
+            wire.raft.election_tick,
+            RaftTicks::ELECTION_RANGE,
+        )?;
     }
     if wire.raft.heartbeat_tick != 0 {
         let range = spec.raft_ticks.heartbeat_range();
@@ -152,22 +179,35 @@ fn heartbeat(nanos: i64) -> Result<Duration, ConvertError> {
     if HEARTBEAT_RANGE.contains(&period) {
         return Ok(period);
     }
-    let reason =
-        format!("{period:?} is not between {:?} and {:?}", HEARTBEAT_RANGE.start(), HEARTBEAT_RANGE.end());
+    let reason = format!(
+        "{period:?} is not between {:?} and {:?}",
+        HEARTBEAT_RANGE.start(),
+        HEARTBEAT_RANGE.end()
+    );
     Err(ConvertError::field(FIELD, reason))
 }
 
 fn ticks(field: &str, value: i64, range: RangeInclusive<u32>) -> Result<u32, ConvertError> {
-    u32::try_from(value).ok().filter(|ticks| range.contains(ticks)).ok_or_else(|| {
-        ConvertError::field(field, format!("{value} is not between {} and {}", range.start(), range.end()))
-    })
+    u32::try_from(value)
+        .ok()
+        .filter(|ticks| range.contains(ticks))
+        .ok_or_else(|| {
+            ConvertError::field(
+                field,
+                format!("{value} is not between {} and {}", range.start(), range.end()),
+            )
+        })
 }
 
 fn reject_unsupported(wire: &SwarmSpec) -> Result<(), ConvertError> {
     let (raft, ca) = (&wire.raft, &wire.ca_config);
     let is_set = |value: &Option<Value>| value.as_ref().is_some_and(|value| !is_empty_value(value));
     for (field, is_unsupported, reason) in [
-        ("Name", !matches!(wire.name.as_str(), "" | "default"), "the cluster name must be \"default\""),
+        (
+            "Name",
+            !matches!(wire.name.as_str(), "" | "default"),
+            "the cluster name must be \"default\"",
+        ),
         (
             "Raft.KeepOldSnapshots",
             raft.keep_old_snapshots.is_some_and(|keep| keep != 0),
@@ -203,13 +243,19 @@ pub fn show(cluster: &Cluster, tokens: Option<JoinTokens>) -> Swarm {
     let roots = TrustRoots::of(cluster);
     Swarm {
         id: cluster.id.to_string(),
-        version: Version { index: cluster.meta.version },
+        version: Version {
+            index: cluster.meta.version,
+        },
         created_at: time_text(cluster.meta.created_at),
         updated_at: time_text(cluster.meta.updated_at),
         spec: show_spec(spec),
         tls_info: roots.cluster_tls_info(),
         root_rotation_in_progress: roots.is_rotating(),
-        default_addr_pool: spec.default_address_pool.iter().map(ToString::to_string).collect(),
+        default_addr_pool: spec
+            .default_address_pool
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         subnet_size: u32::from(spec.subnet_prefix_len),
         data_path_port: u32::from(spec.data_path_port),
         join_tokens: tokens,
@@ -226,7 +272,10 @@ fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
         labels.insert(INGRESS_REPLY.to_owned(), "direct".to_owned());
     }
     if spec.replace_after != ClusterSpec::default().replace_after {
-        labels.insert(REPLACE_AFTER.to_owned(), format!("{}ms", spec.replace_after.as_millis()));
+        labels.insert(
+            REPLACE_AFTER.to_owned(),
+            format!("{}ms", spec.replace_after.as_millis()),
+        );
     }
     SwarmSpec {
         name: "default".to_owned(),
@@ -241,13 +290,17 @@ fn show_spec(spec: &ClusterSpec) -> SwarmSpec {
             election_tick: spec.raft_ticks.election.into(),
             heartbeat_tick: spec.raft_ticks.heartbeat.into(),
         },
-        dispatcher: Dispatcher { heartbeat_period: nanos(spec.heartbeat) },
+        dispatcher: Dispatcher {
+            heartbeat_period: nanos(spec.heartbeat),
+        },
         ca_config: CaConfig {
             node_cert_expiry: nanos(spec.certificate_life),
             force_rotate: spec.force_rotate,
             ..CaConfig::default()
         },
-        encryption_config: EncryptionConfig { auto_lock_managers: Some(spec.autolock) },
+        encryption_config: EncryptionConfig {
+            auto_lock_managers: Some(spec.autolock),
+        },
         ..SwarmSpec::default()
     }
 }
@@ -289,7 +342,9 @@ mod tests {
             ("Availability", r#""drain""#),
             ("Runtime", r#""docker""#),
         ] {
-            let error = check(&format!(r#"{{"{field}":{value}}}"#)).unwrap_err().to_string();
+            let error = check(&format!(r#"{{"{field}":{value}}}"#))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(field), "{error}");
         }
     }
@@ -305,7 +360,10 @@ mod tests {
             task_history_limit: 2,
             snapshot_interval: 200,
             entries_kept: 20,
-            raft_ticks: RaftTicks { election: 30, heartbeat: 2 },
+            raft_ticks: RaftTicks {
+                election: 30,
+                heartbeat: 2,
+            },
             heartbeat: Duration::from_secs(5),
             certificate_life: Duration::from_hours(1),
             ..ClusterSpec::default()
@@ -325,7 +383,10 @@ mod tests {
 
     #[test]
     fn autolock_stays_enabled_if_swarm_update_omits_the_field() {
-        let mut spec = ClusterSpec { autolock: true, ..ClusterSpec::default() };
+        let mut spec = ClusterSpec {
+            autolock: true,
+            ..ClusterSpec::default()
+        };
         change(&mut spec, &SwarmSpec::default()).unwrap();
         assert!(spec.autolock);
     }
@@ -338,7 +399,10 @@ mod tests {
             certificate_life: Duration::from_hours(3),
             snapshot_interval: 77,
             entries_kept: 7,
-            raft_ticks: RaftTicks { election: 50, heartbeat: 5 },
+            raft_ticks: RaftTicks {
+                election: 50,
+                heartbeat: 5,
+            },
             ingress_reply: IngressReply::Direct,
             ..ClusterSpec::default()
         };
@@ -350,23 +414,44 @@ mod tests {
     #[test]
     fn error_for_invalid_cluster_setting_includes_field_name() {
         for (text, field) in [
-            (r#"{"Spec":{"Raft":{"KeepOldSnapshots":1}}}"#, "Raft.KeepOldSnapshots"),
+            (
+                r#"{"Spec":{"Raft":{"KeepOldSnapshots":1}}}"#,
+                "Raft.KeepOldSnapshots",
+            ),
             (r#"{"Spec":{"Raft":{"ElectionTick":3}}}"#, "Raft.ElectionTick"),
             (r#"{"Spec":{"Raft":{"HeartbeatTick":2}}}"#, "Raft.HeartbeatTick"),
-            (r#"{"Spec":{"CAConfig":{"NodeCertExpiry":-1}}}"#, "CAConfig.NodeCertExpiry"),
-            (r#"{"Spec":{"CAConfig":{"SigningCACert":"x"}}}"#, "CAConfig.SigningCACert"),
-            (r#"{"Spec":{"CAConfig":{"SigningCAKey":"x"}}}"#, "CAConfig.SigningCACert"),
+            (
+                r#"{"Spec":{"CAConfig":{"NodeCertExpiry":-1}}}"#,
+                "CAConfig.NodeCertExpiry",
+            ),
+            (
+                r#"{"Spec":{"CAConfig":{"SigningCACert":"x"}}}"#,
+                "CAConfig.SigningCACert",
+            ),
+            (
+                r#"{"Spec":{"CAConfig":{"SigningCAKey":"x"}}}"#,
+                "CAConfig.SigningCACert",
+            ),
             (
                 r#"{"Spec":{"CAConfig":{"ExternalCAs":[{"Protocol":"cfssl","URL":"https://x"}]}}}"#,
                 "CAConfig.ExternalCAs",
             ),
             (r#"{"Spec":{"Name":"prod"}}"#, "Name"),
-            (r#"{"DefaultAddrPool":["10.0.0.0/8","10.1.0.0/16"]}"#, "DefaultAddrPool[1]"),
+            (
+                r#"{"DefaultAddrPool":["10.0.0.0/8","10.1.0.0/16"]}"#,
+                "DefaultAddrPool[1]",
+            ),
             (r#"{"DefaultAddrPool":["10.0.0.0/40"]}"#, "DefaultAddrPool[0]"),
             (r#"{"SubnetSize":30}"#, "SubnetSize"),
-            (r#"{"DefaultAddrPool":["10.0.0.0/20"],"SubnetSize":16}"#, "SubnetSize"),
+            (
+                r#"{"DefaultAddrPool":["10.0.0.0/20"],"SubnetSize":16}"#,
+                "SubnetSize",
+            ),
             (r#"{"DataPathPort":80}"#, "DataPathPort"),
-            (r#"{"Spec":{"Dispatcher":{"HeartbeatPeriod":1}}}"#, "Dispatcher.HeartbeatPeriod"),
+            (
+                r#"{"Spec":{"Dispatcher":{"HeartbeatPeriod":1}}}"#,
+                "Dispatcher.HeartbeatPeriod",
+            ),
             (
                 r#"{"Spec":{"Orchestration":{"TaskHistoryRetentionLimit":-1}}}"#,
                 "Orchestration.TaskHistoryRetentionLimit",

@@ -3,9 +3,9 @@
 use mesh_api::engine::container_spec::ContainerSpec as WireContainer;
 use mesh_api::engine::service::{ResourceAmount as WireAmount, Resources as WireResources};
 use mesh_api::label::HEALTH_HTTP;
-use mesh_core::name;
-use mesh_core::spec::{ContainerSpec, ResourceAmount, Resources};
-use mesh_core::template::{self, Context};
+use mesh_model::name;
+use mesh_model::spec::{ContainerSpec, ResourceAmount, Resources};
+use mesh_model::template::{self, Context};
 use mesh_runtime::task::signal_number;
 
 use super::ConvertError;
@@ -46,8 +46,14 @@ pub fn container(wire: &WireContainer) -> Result<ContainerSpec, ConvertError> {
             .map(|nanos| duration_from_nanos(&format!("{FIELD}.StopGracePeriod"), nanos))
             .transpose()?,
         read_only: wire.read_only,
-        secrets: content::secrets(&format!("{FIELD}.Secrets"), wire.secrets.as_deref().unwrap_or_default())?,
-        configs: content::configs(&format!("{FIELD}.Configs"), wire.configs.as_deref().unwrap_or_default())?,
+        secrets: content::secrets(
+            &format!("{FIELD}.Secrets"),
+            wire.secrets.as_deref().unwrap_or_default(),
+        )?,
+        configs: content::configs(
+            &format!("{FIELD}.Configs"),
+            wire.configs.as_deref().unwrap_or_default(),
+        )?,
         health,
         options: container_options::options(wire)?,
         dns: container_options::dns(wire.dns_config.as_ref())?,
@@ -90,7 +96,7 @@ fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
 }
 
 fn image(reference: &str) -> Result<String, ConvertError> {
-    mesh_core::image::normalize(reference)
+    mesh_model::image::normalize(reference)
         .map_err(|error| ConvertError::field(format!("{FIELD}.Image"), error.to_string()))
 }
 
@@ -108,10 +114,15 @@ fn environment(env: &[String]) -> Result<Vec<String>, ConvertError> {
     let context = Context::validation();
     for (at, entry) in env.iter().enumerate() {
         let field = format!("{FIELD}.Env[{at}]");
-        context.render(entry).map_err(|error| ConvertError::template(&field, &error))?;
+        context
+            .render(entry)
+            .map_err(|error| ConvertError::template(&field, &error))?;
         reject_nul(&field, entry)?;
         if entry.is_empty() || entry.starts_with('=') {
-            return Err(ConvertError::field(field, format!("{entry:?}: expected KEY=value")));
+            return Err(ConvertError::field(
+                field,
+                format!("{entry:?}: expected KEY=value"),
+            ));
         }
     }
     Ok(env.to_vec())
@@ -119,13 +130,18 @@ fn environment(env: &[String]) -> Result<Vec<String>, ConvertError> {
 
 fn hostname(text: &str) -> Result<Option<String>, ConvertError> {
     let field = format!("{FIELD}.Hostname");
-    Context::validation().render_hostname(text).map_err(|error| ConvertError::template(&field, &error))?;
+    Context::validation()
+        .render_hostname(text)
+        .map_err(|error| ConvertError::template(&field, &error))?;
     reject_nul(&field, text)?;
     if text.is_empty() {
         return Ok(None);
     }
     if !name::is_container_hostname(&template::sample(text)) {
-        return Err(ConvertError::field(field, format!("{text:?} is not a valid hostname")));
+        return Err(ConvertError::field(
+            field,
+            format!("{text:?} is not a valid hostname"),
+        ));
     }
     Ok(Some(text.to_owned()))
 }
@@ -136,7 +152,10 @@ fn directory(text: &str) -> Result<Option<String>, ConvertError> {
     match text {
         "" => Ok(None),
         path if path.starts_with('/') => Ok(Some(path.to_owned())),
-        path => Err(ConvertError::field(field, format!("{path:?}: expected an absolute path"))),
+        path => Err(ConvertError::field(
+            field,
+            format!("{path:?}: expected an absolute path"),
+        )),
     }
 }
 
@@ -163,18 +182,27 @@ fn stop_signal(text: &str) -> Result<Option<String>, ConvertError> {
     match text {
         "" => Ok(None),
         _ if signal_number(text).is_some() => Ok(Some(text.to_owned())),
-        _ => Err(ConvertError::field(format!("{FIELD}.StopSignal"), format!("unknown signal {text:?}"))),
+        _ => Err(ConvertError::field(
+            format!("{FIELD}.StopSignal"),
+            format!("unknown signal {text:?}"),
+        )),
     }
 }
 
 fn reject_swap(wire: &WireResources) -> Result<(), ConvertError> {
     if wire.swap_bytes.is_some() {
         let reason = "a task can swap as much as its memory limit; omit the field";
-        return Err(ConvertError::unsupported("TaskTemplate.Resources.SwapBytes", reason));
+        return Err(ConvertError::unsupported(
+            "TaskTemplate.Resources.SwapBytes",
+            reason,
+        ));
     }
     if wire.memory_swappiness.is_some_and(|swappiness| swappiness != -1) {
         let reason = "a task has the swappiness of its node; omit the field";
-        return Err(ConvertError::unsupported("TaskTemplate.Resources.MemorySwappiness", reason));
+        return Err(ConvertError::unsupported(
+            "TaskTemplate.Resources.MemorySwappiness",
+            reason,
+        ));
     }
     Ok(())
 }
@@ -220,7 +248,10 @@ fn amount(field: &str, wire: &WireAmount) -> Result<ResourceAmount, ConvertError
         let reason = format!("invalid memory value {memory}: Must be at least 4MiB");
         return Err(ConvertError::field(format!("{field}.MemoryBytes"), reason));
     }
-    Ok(ResourceAmount { nano_cpus: cpus.unsigned_abs(), memory_bytes: memory.unsigned_abs() })
+    Ok(ResourceAmount {
+        nano_cpus: cpus.unsigned_abs(),
+        memory_bytes: memory.unsigned_abs(),
+    })
 }
 
 /// Converts resource limits and reservations to their API representation.
@@ -252,9 +283,14 @@ mod tests {
     use super::*;
 
     fn error_message(change: impl FnOnce(&mut WireContainer)) -> String {
-        let mut wire = WireContainer { image: "mesh/whoami:1".to_owned(), ..WireContainer::default() };
+        let mut wire = WireContainer {
+            image: "mesh/whoami:1".to_owned(),
+            ..WireContainer::default()
+        };
         change(&mut wire);
-        container(&wire).expect_err("the spec should be rejected").to_string()
+        container(&wire)
+            .expect_err("the spec should be rejected")
+            .to_string()
     }
 
     #[test]
@@ -269,7 +305,11 @@ mod tests {
 
     #[test]
     fn container_is_accepted_if_dns_config_is_empty_and_init_is_false() {
-        let mut wire = WireContainer { image: "a".to_owned(), init: Some(false), ..WireContainer::default() };
+        let mut wire = WireContainer {
+            image: "a".to_owned(),
+            init: Some(false),
+            ..WireContainer::default()
+        };
         wire.dns_config = Some(mesh_api::engine::container_spec::DnsConfig::default());
         assert!(container(&wire).is_ok());
     }
@@ -278,19 +318,40 @@ mod tests {
     fn error_for_invalid_container_setting_includes_field_name() {
         for (message, field) in [
             (error_message(|wire| wire.image = "A B".to_owned()), "Image"),
-            (error_message(|wire| wire.env = vec!["=value".to_owned()]), "Env[0]"),
-            (error_message(|wire| wire.env = vec!["A={{.Task.Nope}}".to_owned()]), "Env[0]"),
-            (error_message(|wire| wire.hostname = "{{.Task.Slot}} a".to_owned()), "Hostname"),
-            (error_message(|wire| wire.args = vec!["a\0b".to_owned()]), "Args[0]"),
+            (
+                error_message(|wire| wire.env = vec!["=value".to_owned()]),
+                "Env[0]",
+            ),
+            (
+                error_message(|wire| wire.env = vec!["A={{.Task.Nope}}".to_owned()]),
+                "Env[0]",
+            ),
+            (
+                error_message(|wire| wire.hostname = "{{.Task.Slot}} a".to_owned()),
+                "Hostname",
+            ),
+            (
+                error_message(|wire| wire.args = vec!["a\0b".to_owned()]),
+                "Args[0]",
+            ),
             (error_message(|wire| wire.hostname = "-x".to_owned()), "Hostname"),
             (error_message(|wire| wire.hostname = "x_".to_owned()), "Hostname"),
             (error_message(|wire| wire.hostname = "x".repeat(64)), "Hostname"),
             (error_message(|wire| wire.dir = "rel".to_owned()), "Dir"),
             (error_message(|wire| wire.user = "a\nb".to_owned()), "User"),
-            (error_message(|wire| wire.stop_signal = "SIGWHAT".to_owned()), "StopSignal"),
-            (error_message(|wire| wire.stop_grace_period = Some(-5)), "StopGracePeriod"),
+            (
+                error_message(|wire| wire.stop_signal = "SIGWHAT".to_owned()),
+                "StopSignal",
+            ),
+            (
+                error_message(|wire| wire.stop_grace_period = Some(-5)),
+                "StopGracePeriod",
+            ),
         ] {
-            assert!(message.starts_with(&format!("invalid value for {FIELD}.{field}: ")), "{message}");
+            assert!(
+                message.starts_with(&format!("invalid value for {FIELD}.{field}: ")),
+                "{message}"
+            );
         }
     }
 
@@ -310,8 +371,14 @@ mod tests {
                 ..WireResources::default()
             })
         };
-        let memory = |bytes| WireAmount { memory_bytes: bytes, ..WireAmount::default() };
-        let cpu = |nanos| WireAmount { nano_cpus: nanos, ..WireAmount::default() };
+        let memory = |bytes| WireAmount {
+            memory_bytes: bytes,
+            ..WireAmount::default()
+        };
+        let cpu = |nanos| WireAmount {
+            nano_cpus: nanos,
+            ..WireAmount::default()
+        };
         assert!(both(memory(MEMORY_MIN), memory(MEMORY_MIN)).is_ok());
         assert!(both(memory(MEMORY_MIN - 1), memory(0)).is_err());
         assert!(both(memory(MEMORY_MIN), memory(MEMORY_MIN + 1)).is_ok());

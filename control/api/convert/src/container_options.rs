@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use mesh_api::engine::container_spec::{
     ContainerSpec as WireContainer, DnsConfig as WireDns, LogDriver as WireLogDriver, Ulimit as WireUlimit,
 };
-
-use mesh_core::spec::{ContainerOptions, DnsConfig, HostAddress, HostEntry, LogDriver, Ulimit};
+use mesh_model::spec::{ContainerOptions, DnsConfig, HostAddress, HostEntry, LogDriver, Ulimit};
 
 use super::ConvertError;
 use super::container::{FIELD, is_valid_user_or_group};
@@ -91,7 +90,9 @@ const SYSCTLS: [&str; 8] = [
 
 /// Validates and converts the options that are passed on to the container runtime. Fails if an option is invalid.
 pub fn options(wire: &WireContainer) -> Result<ContainerOptions, ConvertError> {
-    let oom_score_adj = i16::try_from(wire.oom_score_adj).ok().filter(|score| (-1000..=1000).contains(score));
+    let oom_score_adj = i16::try_from(wire.oom_score_adj)
+        .ok()
+        .filter(|score| (-1000..=1000).contains(score));
     Ok(ContainerOptions {
         mounts: mount::mounts(&wire.mounts)?,
         groups: groups(&wire.groups)?,
@@ -104,7 +105,12 @@ pub fn options(wire: &WireContainer) -> Result<ContainerOptions, ConvertError> {
         capability_add: capabilities("CapabilityAdd", &wire.capability_add)?,
         capability_drop: capabilities("CapabilityDrop", &wire.capability_drop)?,
         sysctls: sysctls(wire)?,
-        ulimits: wire.ulimits.iter().enumerate().map(ulimit).collect::<Result<_, _>>()?,
+        ulimits: wire
+            .ulimits
+            .iter()
+            .enumerate()
+            .map(ulimit)
+            .collect::<Result<_, _>>()?,
         oom_score_adj: oom_score_adj.ok_or_else(|| {
             let reason = format!("{}: expected a value from -1000 to 1000", wire.oom_score_adj);
             ConvertError::field(format!("{FIELD}.OomScoreAdj"), reason)
@@ -123,21 +129,33 @@ pub fn show(options: &ContainerOptions, wire: &mut WireContainer) {
     wire.capability_add.clone_from(&options.capability_add);
     wire.capability_drop.clone_from(&options.capability_drop);
     wire.sysctls.clone_from(&options.sysctls);
-    let ulimit = |limit: &Ulimit| WireUlimit { name: limit.name.clone(), hard: limit.hard, soft: limit.soft };
+    let ulimit = |limit: &Ulimit| WireUlimit {
+        name: limit.name.clone(),
+        hard: limit.hard,
+        soft: limit.soft,
+    };
     wire.ulimits = options.ulimits.iter().map(ulimit).collect();
     wire.oom_score_adj = options.oom_score_adj.into();
 }
 
 /// Converts a log driver, returning `None` if it is absent or empty. Fails if its name contains a NUL byte.
 pub fn log_driver(wire: Option<&WireLogDriver>) -> Result<Option<LogDriver>, ConvertError> {
-    let Some(wire) = wire.filter(|wire| **wire != WireLogDriver::default()) else { return Ok(None) };
+    let Some(wire) = wire.filter(|wire| **wire != WireLogDriver::default()) else {
+        return Ok(None);
+    };
     reject_nul("TaskTemplate.LogDriver.Name", &wire.name)?;
-    Ok(Some(LogDriver { name: wire.name.clone(), options: wire.options.clone() }))
+    Ok(Some(LogDriver {
+        name: wire.name.clone(),
+        options: wire.options.clone(),
+    }))
 }
 
 /// Converts a log driver to its API representation.
 pub fn show_log_driver(driver: Option<&LogDriver>) -> Option<WireLogDriver> {
-    driver.map(|driver| WireLogDriver { name: driver.name.clone(), options: driver.options.clone() })
+    driver.map(|driver| WireLogDriver {
+        name: driver.name.clone(),
+        options: driver.options.clone(),
+    })
 }
 
 fn groups(groups: &[String]) -> Result<Vec<String>, ConvertError> {
@@ -169,7 +187,9 @@ fn sysctls(wire: &WireContainer) -> Result<mesh_api::engine::Map, ConvertError> 
         let field = format!("{FIELD}.Sysctls[{name}]");
         reject_nul(&field, value)?;
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-        let is_well_formed = name.split('.').all(|part| !part.is_empty() && part.bytes().all(plain));
+        let is_well_formed = name
+            .split('.')
+            .all(|part| !part.is_empty() && part.bytes().all(plain));
         let is_namespaced =
             name.starts_with("net.") || name.starts_with("fs.mqueue.") || SYSCTLS.contains(&name.as_str());
         if !is_well_formed || !is_namespaced {
@@ -185,10 +205,15 @@ fn ulimit((at, wire): (usize, &WireUlimit)) -> Result<Ulimit, ConvertError> {
     let WireUlimit { name, hard, soft } = wire.clone();
     let refuse = |reason: String| Err(ConvertError::field(format!("{FIELD}.Ulimits[{at}]"), reason));
     if !ULIMITS.contains(&name.as_str()) {
-        return refuse(format!("unknown ulimit {name:?}: expected one of {}", ULIMITS.join(", ")));
+        return refuse(format!(
+            "unknown ulimit {name:?}: expected one of {}",
+            ULIMITS.join(", ")
+        ));
     }
     if soft < -1 || hard < -1 {
-        return refuse(format!("{name}: expected a non-negative number, or -1 for unlimited"));
+        return refuse(format!(
+            "{name}: expected a non-negative number, or -1 for unlimited"
+        ));
     }
     if hard != -1 && (soft == -1 || soft > hard) {
         return refuse(format!(
@@ -201,7 +226,9 @@ fn ulimit((at, wire): (usize, &WireUlimit)) -> Result<Ulimit, ConvertError> {
 /// Validates and converts DNS settings. Fails if a name server is not an IP address, or if a search domain or option is
 /// malformed.
 pub fn dns(wire: Option<&WireDns>) -> Result<DnsConfig, ConvertError> {
-    let Some(wire) = wire else { return Ok(DnsConfig::default()) };
+    let Some(wire) = wire else {
+        return Ok(DnsConfig::default());
+    };
     let server = |(at, text): (usize, &String)| {
         let reason = || format!("{text:?} is not an IP address");
         text.parse::<IpAddr>()
@@ -211,11 +238,19 @@ pub fn dns(wire: Option<&WireDns>) -> Result<DnsConfig, ConvertError> {
         let bad = |word: &String| word.is_empty() || word.contains(|letter: char| !letter.is_ascii_graphic());
         if let Some(at) = list.iter().position(bad) {
             let reason = format!("{:?}: expected printable ASCII without spaces", list[at]);
-            return Err(ConvertError::field(format!("{FIELD}.DNSConfig.{name}[{at}]"), reason));
+            return Err(ConvertError::field(
+                format!("{FIELD}.DNSConfig.{name}[{at}]"),
+                reason,
+            ));
         }
     }
     Ok(DnsConfig {
-        nameservers: wire.nameservers.iter().enumerate().map(server).collect::<Result<_, _>>()?,
+        nameservers: wire
+            .nameservers
+            .iter()
+            .enumerate()
+            .map(server)
+            .collect::<Result<_, _>>()?,
         search: wire.search.clone(),
         options: wire.options.clone(),
     })
@@ -285,18 +320,33 @@ mod tests {
         for (body, field) in [
             (r#"{"Groups":["a b"]}"#, "Groups[0]: "),
             (r#"{"CapabilityAdd":["CAP_NO"]}"#, "CapabilityAdd[0]: "),
-            (r#"{"Sysctls":{"vm.swappiness":"1"}}"#, "Sysctls[vm.swappiness]: not a namespaced sysctl"),
+            (
+                r#"{"Sysctls":{"vm.swappiness":"1"}}"#,
+                "Sysctls[vm.swappiness]: not a namespaced sysctl",
+            ),
             (r#"{"Sysctls":{"net..x":"1"}}"#, "Sysctls[net..x]: "),
             (r#"{"Ulimits":[{"Name":"files"}]}"#, "Ulimits[0]: "),
-            (r#"{"Ulimits":[{"Name":"nofile","Soft":2,"Hard":1}]}"#, "Ulimits[0]: ulimit soft limit"),
+            (
+                r#"{"Ulimits":[{"Name":"nofile","Soft":2,"Hard":1}]}"#,
+                "Ulimits[0]: ulimit soft limit",
+            ),
             (r#"{"OomScoreAdj":1001}"#, "OomScoreAdj: "),
         ] {
             let error = options(&wire(body)).expect_err(body).to_string();
-            assert!(error.starts_with(&format!("invalid value for {FIELD}.{field}")), "{error}");
+            assert!(
+                error.starts_with(&format!("invalid value for {FIELD}.{field}")),
+                "{error}"
+            );
         }
         for line in ["x", "1.2.3.4", "host 1.2.3.4", "1.2.3.4 a#b"] {
             assert!(hosts(&[line.to_owned()]).is_err(), "{line}");
         }
-        assert!(dns(Some(&WireDns { search: vec!["a b".to_owned()], ..WireDns::default() })).is_err());
+        assert!(
+            dns(Some(&WireDns {
+                search: vec!["a b".to_owned()],
+                ..WireDns::default()
+            }))
+            .is_err()
+        );
     }
 }

@@ -9,12 +9,12 @@ use mesh_api::engine::content::{
     FileTarget as WireFile, SecretReference as WireSecretReference,
 };
 use mesh_api::engine::is_empty_value;
-use mesh_core::content::{Content, ContentSpec, Data};
-use mesh_core::id::Id;
-use mesh_core::label;
-use mesh_core::spec::{ConfigReference, FileTarget, SecretReference};
 use mesh_core::store::ContentKind;
-use mesh_core::template::{Context, Sources};
+use mesh_model::content::{Content, ContentSpec, Data};
+use mesh_model::id::Id;
+use mesh_model::label;
+use mesh_model::spec::{ConfigReference, FileTarget, SecretReference};
+use mesh_model::template::{Context, Sources};
 use serde_json::{Value, json};
 
 use super::ConvertError;
@@ -38,7 +38,7 @@ pub fn spec(wire: &WireSpec) -> Result<ContentSpec, ConvertError> {
 
 /// Returns the labels and data of a request to update a secret or config. Only labels can change. The data is returned
 /// so that the caller can check that it is unchanged.
-pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>), ConvertError> {
+pub fn update(wire: &WireSpec) -> Result<(mesh_model::spec::Labels, Option<Data>), ConvertError> {
     let mut labels = labels::<label::ContentValues>("Labels", &wire.labels)?.to_map();
     if is_template(wire)? {
         labels.insert(label::TEMPLATE.to_owned(), TEMPLATE_DRIVER.to_owned());
@@ -48,7 +48,9 @@ pub fn update(wire: &WireSpec) -> Result<(mesh_core::spec::Labels, Option<Data>)
 
 /// Converts `error` to a `ConvertError::Rule`, which keeps the message as it is and adds no field name.
 fn rule(error: impl std::fmt::Display) -> ConvertError {
-    ConvertError::Rule { message: error.to_string() }
+    ConvertError::Rule {
+        message: error.to_string(),
+    }
 }
 
 /// Returns whether the data is a Go template. Fails if a secret driver or another template driver is requested.
@@ -65,7 +67,10 @@ fn is_template(wire: &WireSpec) -> Result<bool, ConvertError> {
     match wire.templating.as_ref().filter(|value| !is_empty_value(value)) {
         None => Ok(false),
         Some(driver) if is_golang(driver) => Ok(true),
-        Some(_) => Err(ConvertError::unsupported("Templating", "the only template driver is golang")),
+        Some(_) => Err(ConvertError::unsupported(
+            "Templating",
+            "the only template driver is golang",
+        )),
     }
 }
 
@@ -74,7 +79,9 @@ fn check_template(data: &Data) -> Result<(), ConvertError> {
     let text = str::from_utf8(data.expose());
     let text = text.map_err(|_| ConvertError::field("Data", "a template must be valid UTF-8"))?;
     let rendered = Context::validation().render_content(text, Sources::new());
-    rendered.map(drop).map_err(|error| ConvertError::template("Data", &error))
+    rendered
+        .map(drop)
+        .map_err(|error| ConvertError::template("Data", &error))
 }
 
 /// Decodes base64 data. The error never includes the data, which may be secret.
@@ -82,7 +89,10 @@ fn data(wire: Option<&Base64>) -> Result<Option<Data>, ConvertError> {
     let Some(Base64(text)) = wire else { return Ok(None) };
     match STANDARD.decode(text) {
         Ok(bytes) => Ok(Some(Data::new(bytes))),
-        Err(_) => Err(ConvertError::field("Data", "expected base64 (RFC 4648, with padding)")),
+        Err(_) => Err(ConvertError::field(
+            "Data",
+            "expected base64 (RFC 4648, with padding)",
+        )),
     }
 }
 
@@ -93,7 +103,9 @@ pub fn show<K: ContentKind>(content: &Content<K>) -> WireContent {
     let driver = labels.remove(label::TEMPLATE);
     WireContent {
         id: content.id.to_string(),
-        version: mesh_api::engine::Version { index: content.meta.version },
+        version: mesh_api::engine::Version {
+            index: content.meta.version,
+        },
         created_at: time_text(content.meta.created_at),
         updated_at: time_text(content.meta.updated_at),
         spec: WireSpec {
@@ -141,24 +153,41 @@ pub fn configs(field: &str, wire: &[WireConfigReference]) -> Result<Vec<ConfigRe
 }
 
 fn reference<K>(field: &str, part: &str, text: &str) -> Result<Id<K>, ConvertError> {
-    text.parse().map_err(|error: mesh_core::id::ParseIdError| {
+    text.parse().map_err(|error: mesh_model::id::ParseIdError| {
         ConvertError::field(format!("{field}.{part}"), error.to_string())
     })
 }
 
 fn required_name(field: &str, part: &str, text: &str) -> Result<String, ConvertError> {
     match text {
-        "" => Err(ConvertError::field(format!("{field}.{part}"), "the name must not be empty")),
+        "" => Err(ConvertError::field(
+            format!("{field}.{part}"),
+            "the name must not be empty",
+        )),
         name => Ok(name.to_owned()),
     }
 }
 
 fn file(field: &str, wire: Option<&WireFile>) -> Result<FileTarget, ConvertError> {
     let Some(wire) = wire else {
-        return Err(ConvertError::field(format!("{field}.File"), "a file target is required"));
+        return Err(ConvertError::field(
+            format!("{field}.File"),
+            "a file target is required",
+        ));
     };
-    let owner = |text: &str| if text.is_empty() { "0".to_owned() } else { text.to_owned() };
-    Ok(FileTarget { path: wire.name.clone(), uid: owner(&wire.uid), gid: owner(&wire.gid), mode: wire.mode })
+    let owner = |text: &str| {
+        if text.is_empty() {
+            "0".to_owned()
+        } else {
+            text.to_owned()
+        }
+    };
+    Ok(FileTarget {
+        path: wire.name.clone(),
+        uid: owner(&wire.uid),
+        gid: owner(&wire.gid),
+        mode: wire.mode,
+    })
 }
 
 /// Converts secret references to their API representation.
@@ -183,7 +212,12 @@ pub fn show_configs(configs: &[ConfigReference]) -> Vec<WireConfigReference> {
 }
 
 fn show_file(file: &FileTarget) -> WireFile {
-    WireFile { name: file.path.clone(), uid: file.uid.clone(), gid: file.gid.clone(), mode: file.mode }
+    WireFile {
+        name: file.path.clone(),
+        uid: file.uid.clone(),
+        gid: file.gid.clone(),
+        mode: file.mode,
+    }
 }
 
 #[cfg(test)]
@@ -200,7 +234,10 @@ mod tests {
     fn secret_create_request_from_docker_cli_is_parsed() {
         let body = br#"{"Name":"key","Labels":{"a":"b"},"Data":"AAEC/w=="}"#;
         let read = spec(&decode(body).unwrap()).unwrap();
-        assert_eq!((read.name.as_str(), read.data.expose()), ("key", &[0, 1, 2, 255][..]));
+        assert_eq!(
+            (read.name.as_str(), read.data.expose()),
+            ("key", &[0, 1, 2, 255][..])
+        );
         assert_eq!(read.labels["a"], "b");
         let none: WireSpec = decode(br#"{"Name":"key","Labels":null,"Data":null}"#).unwrap();
         assert!(spec(&none).unwrap().data.is_empty());
@@ -228,7 +265,11 @@ mod tests {
                 "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",
             ),
         ] {
-            assert_eq!(error_message(spec(&decode(body.as_bytes()).unwrap())), message, "{body}");
+            assert_eq!(
+                error_message(spec(&decode(body.as_bytes()).unwrap())),
+                message,
+                "{body}"
+            );
         }
     }
 
@@ -241,13 +282,16 @@ mod tests {
         };
         let read = spec(&wire("{{.Task.Slot}} {{secret \"key\"}}")).unwrap();
         assert!(read.view().is_template);
-        let config = mesh_core::content::Config {
+        let config = mesh_model::content::Config {
             id: Id::from_bits(1),
-            meta: mesh_core::object::Meta::default(),
+            meta: mesh_model::object::Meta::default(),
             spec: read,
         };
         let shown = show(&config).spec;
-        assert_eq!((shown.templating, shown.labels.len()), (Some(json!({"Name": "golang"})), 0));
+        assert_eq!(
+            (shown.templating, shown.labels.len()),
+            (Some(json!({"Name": "golang"})), 0)
+        );
         assert!(
             error_message(spec(&wire("{{if .Task}}")))
                 .starts_with("invalid value for Data: template: an if, range")
@@ -272,25 +316,44 @@ mod tests {
     #[test]
     fn error_for_invalid_config_reference_includes_field_name() {
         let id = "0123456789abcdefghijklmno".to_owned();
-        let file = Some(WireFile { name: "a".to_owned(), ..WireFile::default() });
-        let good =
-            WireConfigReference { file, runtime: None, config_id: id.clone(), config_name: "c".to_owned() };
+        let file = Some(WireFile {
+            name: "a".to_owned(),
+            ..WireFile::default()
+        });
+        let good = WireConfigReference {
+            file,
+            runtime: None,
+            config_id: id.clone(),
+            config_name: "c".to_owned(),
+        };
         let one = |wire: WireConfigReference| error_message(configs("Configs", &[wire]));
         for (wire, message) in [
             (
-                WireConfigReference { file: None, ..good.clone() },
+                WireConfigReference {
+                    file: None,
+                    ..good.clone()
+                },
                 "invalid value for Configs[0].File: a file target is",
             ),
             (
-                WireConfigReference { config_name: String::new(), ..good.clone() },
+                WireConfigReference {
+                    config_name: String::new(),
+                    ..good.clone()
+                },
                 "invalid value for Configs[0].ConfigName: ",
             ),
             (
-                WireConfigReference { config_id: "x".to_owned(), ..good.clone() },
+                WireConfigReference {
+                    config_id: "x".to_owned(),
+                    ..good.clone()
+                },
                 "invalid value for Configs[0].ConfigID: ",
             ),
             (
-                WireConfigReference { runtime: Some(serde_json::json!({})), ..good.clone() },
+                WireConfigReference {
+                    runtime: Some(serde_json::json!({})),
+                    ..good.clone()
+                },
                 "Configs[0].Runtime is not supported: ",
             ),
         ] {
@@ -298,6 +361,9 @@ mod tests {
             assert!(error_message.starts_with(message), "{error_message}");
         }
         let owners = configs("Configs", &[good]).unwrap();
-        assert_eq!((owners[0].file.uid.as_str(), owners[0].file.gid.as_str()), ("0", "0"));
+        assert_eq!(
+            (owners[0].file.uid.as_str(), owners[0].file.gid.as_str()),
+            ("0", "0")
+        );
     }
 }

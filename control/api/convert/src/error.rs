@@ -30,16 +30,22 @@ pub enum ConvertError {
 impl ConvertError {
     /// Creates the error for a field with an invalid value.
     pub fn field(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Field { field: field.into(), reason: reason.into() }
+        Self::Field {
+            field: field.into(),
+            reason: reason.into(),
+        }
     }
 
     /// Creates the error for a field whose template cannot be rendered.
-    pub fn template(field: &str, error: &mesh_core::template::TemplateError) -> Self {
+    pub fn template(field: &str, error: &mesh_model::template::TemplateError) -> Self {
         Self::field(field, format!("template: {error}"))
     }
 
     /// Creates the error for a field that requests an unsupported feature.
     pub fn unsupported(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Unsupported { field: field.into(), reason: reason.into() }
+        Self::Unsupported {
+            field: field.into(),
+            reason: reason.into(),
+        }
     }
 }

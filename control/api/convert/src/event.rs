@@ -4,17 +4,17 @@ use mesh_api::engine::Map;
 use mesh_api::engine::event::{Actor, Event};
 use mesh_api::engine::filter::Filters;
 use mesh_core::command::attached_node;
-use mesh_core::content::Content;
-use mesh_core::object::{Health, Meta, Network, Node, Service, Task, TaskState};
-use mesh_core::spec::{Labels, ServiceMode, TaskSpec};
+use mesh_core::status::condition::has_failed;
 use mesh_core::store::{AuditRecord, Change, ContentKind, Delta, Store};
-use mesh_core::time::Timestamp;
+use mesh_model::content::Content;
+use mesh_model::object::{Health, Meta, Network, Node, Service, Task, TaskState};
+use mesh_model::spec::{Labels, ServiceMode, TaskSpec};
+use mesh_model::time::Timestamp;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 
 use super::node::{availability_name, state_name};
 use super::peers::{Peers, Reachability};
 use super::service_status::show_update;
-use super::task::has_failed;
 
 /// The event filters that clients may use. `daemon`, `plugin` and `volume` match only a Docker Engine's events.
 pub const FILTERS: [&str; 15] = [
@@ -37,13 +37,24 @@ pub const FILTERS: [&str; 15] = [
 
 /// The object types by which events can be filtered. For example, `service=web` matches services whose ID or name
 /// starts with `web`.
-const KINDS: [&str; 8] = ["service", "node", "network", "task", "container", "image", "secret", "config"];
+const KINDS: [&str; 8] = [
+    "service",
+    "node",
+    "network",
+    "task",
+    "container",
+    "image",
+    "secret",
+    "config",
+];
 
 /// The action of the `audit` and `history` events that report lost records and events.
 const LOST: &str = "lost";
 
 /// The action of the `service` event that reports a task that could not start, or has ended unexpectedly.
 const TASK_FAILED: &str = "task_failed";
+/// The action of the event for a task that something other than its program or the managers has ended.
+const TASK_INTERRUPTED: &str = "task_interrupted";
 
 /// An event together with the data that filters are matched against.
 #[derive(Debug, Clone)]
@@ -67,7 +78,9 @@ impl FilterableEvent {
     /// Returns the size of the event's attributes and labels in bytes. All other fields are short.
     pub fn text_bytes(&self) -> usize {
         let pairs = self.event.actor.attributes.iter().chain(&self.labels);
-        pairs.map(|(key, value)| 2 * size_of::<String>() + key.len() + value.len()).sum()
+        pairs
+            .map(|(key, value)| 2 * size_of::<String>() + key.len() + value.len())
+            .sum()
     }
 
     /// Returns whether the event passes `filters`.
@@ -75,14 +88,18 @@ impl FilterableEvent {
     /// Task events match only if the `type` filter includes `task`, because Docker has no such events and its clients
     /// may not handle them.
     pub fn matches(&self, filters: &Filters) -> bool {
-        let Event { kind, action, scope, .. } = &self.event;
+        let Event {
+            kind, action, scope, ..
+        } = &self.event;
         if matches!(kind.as_str(), "audit" | "history") && action == LOST {
             // Any of the lost records could have matched.
             return true;
         }
         let named = |word: &str, wanted: &str| {
             let starts = |text: &String| text.starts_with(wanted);
-            self.subjects.iter().any(|(kind, id, name)| *kind == word && (starts(id) || starts(name)))
+            self.subjects
+                .iter()
+                .any(|(kind, id, name)| *kind == word && (starts(id) || starts(name)))
         };
         let type_matches = match kind.as_str() {
             "task" => filters.get("type").is_some_and(|kinds| kinds.contains("task")),
@@ -95,7 +112,9 @@ impl FilterableEvent {
             && filters.any("event", is_action)
             && filters.any("scope", |wanted| wanted == scope)
             && filters.labels("label", &self.labels)
-            && KINDS.iter().all(|word| filters.any(word, |wanted| named(word, wanted)))
+            && KINDS
+                .iter()
+                .all(|word| filters.any(word, |wanted| named(word, wanted)))
             && others.all(|word| filters.get(word).is_none())
     }
 
@@ -103,7 +122,10 @@ impl FilterableEvent {
         let attributes = Map::from([("name".to_owned(), name.clone())]);
         let event = Event {
             kind: kind.to_owned(),
-            actor: Actor { id: id.clone(), attributes },
+            actor: Actor {
+                id: id.clone(),
+                attributes,
+            },
             scope: "swarm".to_owned(),
             ..Event::default()
         };
@@ -116,7 +138,10 @@ impl FilterableEvent {
     }
 
     fn set_attribute(&mut self, attribute: &str, text: impl Into<String>) {
-        self.event.actor.attributes.insert(attribute.to_owned(), text.into());
+        self.event
+            .actor
+            .attributes
+            .insert(attribute.to_owned(), text.into());
     }
 
     /// Sets the attributes `ATTRIBUTE.old` and `ATTRIBUTE.new` if the two values differ.
@@ -149,7 +174,14 @@ pub fn health_name(health: Health) -> &'static str {
 
 /// Converts a runtime event for a task's container into a Docker event.
 pub fn from_container_event(event: &ContainerEvent) -> FilterableEvent {
-    let ContainerEvent { action, time, container_id, name, image, labels } = event;
+    let ContainerEvent {
+        action,
+        time,
+        container_id,
+        name,
+        image,
+        labels,
+    } = event;
     let word = match action {
         ContainerAction::Create => "create".to_owned(),
         ContainerAction::Start => "start".to_owned(),
@@ -173,11 +205,22 @@ pub fn from_container_event(event: &ContainerEvent) -> FilterableEvent {
 
 /// Converts a record of the audit trail into an event of type `audit`.
 pub fn from_audit_record(record: &AuditRecord) -> FilterableEvent {
-    let AuditRecord { at, user, node, action, kind, id, name, fields } = record;
+    let AuditRecord {
+        at,
+        user,
+        node,
+        action,
+        kind,
+        id,
+        name,
+        fields,
+    } = record;
     let mut entry = FilterableEvent::new("audit", id.clone(), name.clone(), &Labels::default());
     // Add the audited object as a subject, so that a filter such as `service=web` matches its audit records.
     let subject = KINDS.into_iter().find(|known| known == kind);
-    entry.subjects.extend(subject.map(|kind| (kind, id.clone(), name.clone())));
+    entry
+        .subjects
+        .extend(subject.map(|kind| (kind, id.clone(), name.clone())));
     entry.set_attribute("object", kind);
     entry.set_attribute("user", user);
     entry.set_attribute("via", node);
@@ -210,26 +253,41 @@ pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<Filt
         | Change::Backups(_)
         | Change::Certificate(_) => None,
         Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, at),
-        Change::Network(delta) => {
-            from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, at)
-        }
+        Change::Network(delta) => from_delta(
+            &delta.client_view(),
+            |network| network.meta,
+            network,
+            |_, _, _| {},
+            at,
+        ),
         Change::Secret(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, at),
         Change::Config(delta) => from_delta(delta, |found| found.meta, content, |_, _, _| {}, at),
         Change::Service(delta) if adds_only_evidence(delta) => None,
         Change::Service(delta) => from_delta(delta, |service| service.meta, service, add_service_changes, at),
-        Change::Task(delta) => {
-            from_delta(delta, |task| task.meta, |found| task(found, store), add_task_changes, at)
-        }
+        Change::Task(delta) => from_delta(
+            delta,
+            |task| task.meta,
+            |found| task(found, store),
+            add_task_changes,
+            at,
+        ),
     }
 }
 
 /// Returns a service event if `change` shows that a task has crashed, has been restarted by its node, has failed a
 /// health check, has recovered, or had to be killed. Unlike task events, it is visible without a filter.
 pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEvent> {
-    let Change::Task(Delta { old: Some(old), new: Some(new) }) = change else { return None };
+    let Change::Task(Delta {
+        old: Some(old),
+        new: Some(new),
+    }) = change
+    else {
+        return None;
+    };
     let has_stopped = (old.status.state, new.status.state) == (TaskState::Running, TaskState::Shutdown);
     let action = match (old.is_failing(), new.is_failing()) {
-        _ if has_failed(new, store) && !has_failed(old, store) => TASK_FAILED,
+        _ if has_failed(store, new) && !has_failed(store, old) => TASK_FAILED,
+        _ if new.status.is_interrupted() && !old.status.is_interrupted() => TASK_INTERRUPTED,
         _ if new.status.restarts() > old.status.restarts() => "task_restarted",
         (false, true) => "task_failing",
         (true, false) if new.accepts_connections() => "task_recovered",
@@ -245,7 +303,12 @@ fn incident(action: &str, task: &Task, store: &Store) -> Option<FilterableEvent>
     entry.set_attribute("task", task.name());
     add_node(&mut entry, task, store);
     add_error(&mut entry, task);
-    if let Some(code) = task.status.container.as_ref().and_then(|container| container.exit_code) {
+    if let Some(code) = task
+        .status
+        .container
+        .as_ref()
+        .and_then(|container| container.exit_code)
+    {
         entry.set_attribute("exitCode", code.to_string());
     }
     if task.status.restarts() != 0 {
@@ -256,7 +319,9 @@ fn incident(action: &str, task: &Task, store: &Store) -> Option<FilterableEvent>
 
 /// Returns whether the change only saves the progress of a canary analysis, which happens every few seconds.
 fn adds_only_evidence(delta: &Delta<Service>) -> bool {
-    let Some((old, new)) = delta.old.as_ref().zip(delta.new.as_ref()) else { return false };
+    let Some((old, new)) = delta.old.as_ref().zip(delta.new.as_ref()) else {
+        return false;
+    };
     let analyses = old.analysis().zip(new.analysis());
     old.spec == new.spec
         && analyses.is_some_and(|(old, new)| {
@@ -284,7 +349,7 @@ fn from_delta<T>(
 }
 
 /// Reconstructs the events since `since` from the objects in `store`, sorted by time. Only the creation and the latest
-/// update of each existing object can be recovered, and the failures of the tasks in the task history.
+/// update of each existing object can be recovered, and the failures and interruptions in the task history.
 pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
     let objects = (store.nodes().map(|found| (found.meta, node(found))))
         .chain(store.networks().map(|found| (found.meta, network(found))))
@@ -292,8 +357,16 @@ pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
         .chain(store.configs().iter().map(|found| (found.meta, content(found))))
         .chain(store.services().map(|found| (found.meta, service(found))))
         .chain(store.tasks().map(|found| (found.meta, task(found, store))));
-    let failed = store.tasks().filter(|task| has_failed(task, store) && task.meta.updated_at >= since);
-    let mut past: Vec<_> = failed.filter_map(|task| incident(TASK_FAILED, task, store)).collect();
+    let recent = store.tasks().filter(|task| task.meta.updated_at >= since);
+    let ends = recent.filter_map(|task| {
+        let failed = has_failed(store, task).then_some(TASK_FAILED);
+        incident(
+            failed.or(task.status.is_interrupted().then_some(TASK_INTERRUPTED))?,
+            task,
+            store,
+        )
+    });
+    let mut past: Vec<_> = ends.collect();
     for (meta, entry) in objects {
         if meta.version != meta.created_version && meta.updated_at >= since {
             past.push(entry.clone().at("update", meta.updated_at));
@@ -330,32 +403,61 @@ pub fn from_peer_change(
 }
 
 fn node(node: &Node) -> FilterableEvent {
-    let name = node.spec.name.clone().unwrap_or_else(|| node.description.hostname.clone());
+    let name = node
+        .spec
+        .name
+        .clone()
+        .unwrap_or_else(|| node.description.hostname.clone());
     let entry = FilterableEvent::new("node", node.id.to_string(), name, &node.spec.labels);
-    FilterableEvent { owner: format!("node {}", node.id), ..entry }
+    FilterableEvent {
+        owner: format!("node {}", node.id),
+        ..entry
+    }
 }
 
 fn add_node_changes(entry: &mut FilterableEvent, old: &Node, new: &Node) {
     let availability = |node: &Node| availability_name(node.spec.availability);
     entry.set_if_changed("availability", availability(old), availability(new));
     entry.set_if_changed("role", old.spec.role.as_str(), new.spec.role.as_str());
-    entry.set_if_changed("state", state_name(old.status.state), state_name(new.status.state));
+    entry.set_if_changed(
+        "state",
+        state_name(old.status.state),
+        state_name(new.status.state),
+    );
 }
 
 fn network(network: &Network) -> FilterableEvent {
     let spec = &network.spec;
-    FilterableEvent::new("network", network.id.to_string(), spec.name.to_string(), &spec.labels)
+    FilterableEvent::new(
+        "network",
+        network.id.to_string(),
+        spec.name.to_string(),
+        &spec.labels,
+    )
 }
 
 fn content<K: ContentKind>(content: &Content<K>) -> FilterableEvent {
     let spec = &content.spec;
-    FilterableEvent::new(K::KIND.as_str(), content.id.to_string(), spec.name.to_string(), &spec.labels)
+    FilterableEvent::new(
+        K::KIND.as_str(),
+        content.id.to_string(),
+        spec.name.to_string(),
+        &spec.labels,
+    )
 }
 
 fn service(service: &Service) -> FilterableEvent {
     let spec = &service.spec;
-    let entry = FilterableEvent::new("service", service.id.to_string(), spec.name.to_string(), &spec.labels);
-    FilterableEvent { owner: service_owner(spec.name.as_str(), &spec.task), ..entry }
+    let entry = FilterableEvent::new(
+        "service",
+        service.id.to_string(),
+        spec.name.to_string(),
+        &spec.labels,
+    );
+    FilterableEvent {
+        owner: service_owner(spec.name.as_str(), &spec.task),
+        ..entry
+    }
 }
 
 /// Returns the owner of the events of a service and its tasks. A node owns the services that it has created.
@@ -387,8 +489,12 @@ fn add_service_changes(entry: &mut FilterableEvent, old: &Service, new: &Service
 }
 
 fn task(task: &Task, store: &Store) -> FilterableEvent {
-    let mut entry =
-        FilterableEvent::new("task", task.id.to_string(), task.name(), &task.spec.container.user_labels());
+    let mut entry = FilterableEvent::new(
+        "task",
+        task.id.to_string(),
+        task.name(),
+        &task.spec.container.user_labels(),
+    );
     let service = (task.service.to_string(), task.service_name.to_string());
     entry.owner = service_owner(&service.1, &task.spec);
     entry.set_attribute("service", service.1.clone());
@@ -408,7 +514,11 @@ fn add_node(entry: &mut FilterableEvent, task: &Task, store: &Store) {
 
 fn add_task_changes(entry: &mut FilterableEvent, old: &Task, new: &Task) {
     entry.set_if_changed("state", old.status.state.as_str(), new.status.state.as_str());
-    entry.set_if_changed("desiredstate", old.desired_state.as_str(), new.desired_state.as_str());
+    entry.set_if_changed(
+        "desiredstate",
+        old.desired_state.as_str(),
+        new.desired_state.as_str(),
+    );
     add_error(entry, new);
 }
 
@@ -426,8 +536,8 @@ fn add_error(entry: &mut FilterableEvent, task: &Task) {
 mod tests {
     use std::sync::Arc;
 
-    use mesh_core::spec::RestartCondition;
     use mesh_core::testing::{VirtualCluster, service_spec};
+    use mesh_model::spec::RestartCondition;
 
     use super::*;
 
@@ -446,21 +556,30 @@ mod tests {
         let mut failed = Task::clone(&running);
         failed.status.state = TaskState::Failed;
         let (failed, mut store) = (Arc::new(failed), cluster.store.clone());
-        let change =
-            |old: &Arc<Task>| Change::Task(Delta { old: Some(Arc::clone(old)), new: Some(failed.clone()) });
+        let change = |old: &Arc<Task>| {
+            Change::Task(Delta {
+                old: Some(Arc::clone(old)),
+                new: Some(failed.clone()),
+            })
+        };
         let crash = from_task_incident(&change(&running), &store).unwrap();
         let wanted = r#"{"event":["task_failed"],"service":["web"],"node":["n1"]}"#;
         assert!(crash.matches(&Filters::parse(wanted).unwrap()), "{crash:?}");
         assert!(from_task_incident(&change(&failed), &store).is_none());
         store.replay(store.index() + 1, &[change(&running)]);
-        assert!(replay_since(&store, Timestamp::ZERO).iter().any(|past| past.event == crash.event));
+        assert!(
+            replay_since(&store, Timestamp::ZERO)
+                .iter()
+                .any(|past| past.event == crash.event)
+        );
     }
 
     #[test]
     fn exit_with_status_0_fails_if_task_should_keep_running() {
-        for (condition, expected) in
-            [(RestartCondition::Any, Some(TASK_FAILED)), (RestartCondition::OnFailure, None)]
-        {
+        for (condition, expected) in [
+            (RestartCondition::Any, Some(TASK_FAILED)),
+            (RestartCondition::OnFailure, None),
+        ] {
             let (mut cluster, mut spec) = (VirtualCluster::new(1, 1), service_spec("web", 1));
             spec.task.restart.condition = condition;
             cluster.create_service(spec).unwrap();
@@ -468,10 +587,30 @@ mod tests {
             let old = cluster.store.tasks().next().cloned();
             let mut ended = Task::clone(old.as_ref().unwrap());
             ended.status.state = TaskState::Complete;
-            let found =
-                from_task_incident(&Change::Task(Delta { old, new: Some(Arc::new(ended)) }), &cluster.store);
+            let found = from_task_incident(
+                &Change::Task(Delta {
+                    old,
+                    new: Some(Arc::new(ended)),
+                }),
+                &cluster.store,
+            );
             assert_eq!(found.map(|it| it.event.action).as_deref(), expected);
         }
+    }
+
+    #[test]
+    fn task_that_its_machine_has_lost_is_neither_failed_nor_killed() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        cluster.create_service(service_spec("web", 1)).unwrap();
+        cluster.run_for(std::time::Duration::from_secs(5));
+        let old = cluster.store.tasks().next().cloned();
+        let mut lost = Task::clone(old.as_ref().unwrap());
+        lost.status.state = TaskState::Shutdown;
+        lost.status.cause = Some(mesh_model::object::TaskCause::Exited);
+        lost.status.err = "lost".to_owned();
+        let new = Some(Arc::new(lost));
+        let found = from_task_incident(&Change::Task(Delta { old, new }), &cluster.store);
+        assert_eq!(found.unwrap().event.action, TASK_INTERRUPTED);
     }
 
     #[test]
@@ -514,7 +653,10 @@ mod tests {
             );
         }
         let task = new_event("task", "create");
-        assert!(!task.matches(&Filters::default()), "task events should require the filter type=task");
+        assert!(
+            !task.matches(&Filters::default()),
+            "task events should require the filter type=task"
+        );
         assert!(task.matches(&Filters::parse(r#"{"type":["task"]}"#).unwrap()));
     }
 }

@@ -5,15 +5,27 @@ use mesh_raft::ForcedCluster;
 
 /// Summarizes which managers `swarm init --force-new-cluster` would drop and how many objects it would keep.
 pub fn show(cluster: &ForcedCluster) -> NewCluster {
-    let ForcedCluster { dropped, uncertain, last, store, .. } = cluster;
+    let ForcedCluster {
+        dropped,
+        uncertain,
+        last,
+        store,
+        ..
+    } = cluster;
     let node_of = |raft_id: u64| {
-        store.nodes().find(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id))
+        store.nodes().find(|node| {
+            node.manager
+                .as_ref()
+                .is_some_and(|manager| manager.raft_id == raft_id)
+        })
     };
     let dropped = dropped.iter().map(|(raft_id, addr)| {
         let node = node_of(*raft_id);
         DroppedManager {
             node_id: node.map(|node| node.id.to_string()).unwrap_or_default(),
-            hostname: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
+            hostname: node
+                .map(|node| node.description.hostname.clone())
+                .unwrap_or_default(),
             addr: addr.map(|addr| addr.to_string()).unwrap_or_default(),
         }
     });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_api::engine::generic::{DiscreteResource, GenericResource, NamedResource};
-use mesh_core::spec::{GenericAmount, Resources};
+use mesh_model::spec::{GenericAmount, Resources};
 
 use super::ConvertError;
 
@@ -25,9 +25,17 @@ pub fn reserve(mut resources: Resources, wire: &[GenericResource]) -> Result<Res
                 }
             }
             (None, Some(NamedResource { kind, value })) => {
-                resources.named.entry(kind.clone()).or_default().insert(value.clone());
+                resources
+                    .named
+                    .entry(kind.clone())
+                    .or_default()
+                    .insert(value.clone());
             }
-            _ => return Err(invalid("set either DiscreteResourceSpec or NamedResourceSpec".to_owned())),
+            _ => {
+                return Err(invalid(
+                    "set either DiscreteResourceSpec or NamedResourceSpec".to_owned(),
+                ));
+            }
         }
     }
     Ok(resources)
@@ -35,7 +43,10 @@ pub fn reserve(mut resources: Resources, wire: &[GenericResource]) -> Result<Res
 
 /// Converts a service's generic resource reservations to their API representation.
 pub fn show_reserved(resources: &Resources) -> Vec<GenericResource> {
-    let counted = resources.generic.iter().map(|(kind, count)| discrete(kind, *count));
+    let counted = resources
+        .generic
+        .iter()
+        .map(|(kind, count)| discrete(kind, *count));
     let named = resources.named.iter();
     counted
         .chain(named.flat_map(|(kind, names)| names.iter().map(|name| GenericResource::named(kind, name))))
@@ -46,7 +57,10 @@ pub fn show_reserved(resources: &Resources) -> Vec<GenericResource> {
 pub fn show(amounts: &BTreeMap<String, GenericAmount>) -> Vec<GenericResource> {
     let entries = |(kind, amount): (&String, &GenericAmount)| match amount {
         GenericAmount::Discrete(count) => vec![discrete(kind, *count)],
-        GenericAmount::Named(names) => names.iter().map(|name| GenericResource::named(kind, name)).collect(),
+        GenericAmount::Named(names) => names
+            .iter()
+            .map(|name| GenericResource::named(kind, name))
+            .collect(),
     };
     amounts.iter().flat_map(entries).collect()
 }
@@ -66,9 +80,15 @@ mod tests {
             GenericResource::discrete("ssd", 1),
             GenericResource::named("gpu", "a"),
         ];
-        assert_eq!(show_reserved(&reserve(Resources::default(), &given).unwrap()), given);
+        assert_eq!(
+            show_reserved(&reserve(Resources::default(), &given).unwrap()),
+            given
+        );
         let has = [
-            ("gpu".to_owned(), GenericAmount::Named(["a".to_owned(), "b".to_owned()].into())),
+            (
+                "gpu".to_owned(),
+                GenericAmount::Named(["a".to_owned(), "b".to_owned()].into()),
+            ),
             ("ssd".to_owned(), GenericAmount::Discrete(3)),
         ];
         let shown = serde_json::to_value(show(&has.into())).unwrap();
@@ -84,9 +104,15 @@ mod tests {
     fn invalid_generic_resource_reservations_are_rejected() {
         let cases = [
             (vec![GenericResource::default()], "[0]: set either"),
-            (vec![GenericResource::discrete("gpu", -1)], "[0]: gpu: -1 is negative"),
             (
-                vec![GenericResource::discrete("gpu", 1), GenericResource::discrete("gpu", 1)],
+                vec![GenericResource::discrete("gpu", -1)],
+                "[0]: gpu: -1 is negative",
+            ),
+            (
+                vec![
+                    GenericResource::discrete("gpu", 1),
+                    GenericResource::discrete("gpu", 1),
+                ],
                 "[1]: gpu is listed",
             ),
         ];

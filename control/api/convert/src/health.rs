@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use mesh_api::engine::Map;
 use mesh_api::engine::container_spec::{ContainerSpec as WireContainer, Healthcheck};
-
 use mesh_api::label::{ContainerValues, HEALTH_HTTP};
-use mesh_core::spec::{ContainerSpec, HealthConfig, HealthTest};
+use mesh_model::spec::{ContainerSpec, HealthConfig, HealthTest};
 use mesh_runtime::health::{HealthCheck, Probe};
 
 use super::ConvertError;
@@ -51,7 +50,9 @@ fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
         reject_nul(&format!("{FIELD}.Test[{at}]"), word)?;
     }
     let refuse = |reason: String| Err(ConvertError::field(field(), reason));
-    let Some((kind, rest)) = words.split_first() else { return Ok(HealthTest::Inherit) };
+    let Some((kind, rest)) = words.split_first() else {
+        return Ok(HealthTest::Inherit);
+    };
     match (kind.as_str(), rest) {
         ("NONE", []) => Ok(HealthTest::Disabled),
         ("NONE", _) => refuse("NONE takes no arguments".to_owned()),
@@ -59,9 +60,9 @@ fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
         ("CMD", _) => refuse("CMD requires a program to run".to_owned()),
         ("CMD-SHELL", [line]) if !line.trim().is_empty() => Ok(HealthTest::Shell(line.clone())),
         // As in Docker, further words become the shell's `$0`, `$1` and so on.
-        ("CMD-SHELL", [_, _, ..]) => {
-            Ok(HealthTest::Exec([&["/bin/sh".to_owned(), "-c".to_owned()], rest].concat()))
-        }
+        ("CMD-SHELL", [_, _, ..]) => Ok(HealthTest::Exec(
+            [&["/bin/sh".to_owned(), "-c".to_owned()], rest].concat(),
+        )),
         ("CMD-SHELL", _) => refuse("CMD-SHELL requires a command".to_owned()),
         _ => refuse(format!(
             "{kind:?}: expected NONE, CMD or CMD-SHELL (for an HTTP health check, set the container label \
@@ -75,7 +76,10 @@ fn time(name: &str, nanos: i64) -> Result<Option<Duration>, ConvertError> {
     let field = format!("{FIELD}.{name}");
     let time = duration_from_nanos(&field, nanos)?;
     if !time.is_zero() && time < DURATION_MIN {
-        return Err(ConvertError::field(field, format!("cannot be less than 1ms (got {nanos} ns)")));
+        return Err(ConvertError::field(
+            field,
+            format!("cannot be less than 1ms (got {nanos} ns)"),
+        ));
     }
     Ok(Some(time).filter(|time| !time.is_zero()))
 }
@@ -140,8 +144,7 @@ pub fn show_labels(container: &ContainerSpec) -> Map {
 #[cfg(test)]
 mod tests {
     use mesh_api::decode::decode;
-
-    use mesh_core::port::Port;
+    use mesh_model::port::Port;
 
     use super::*;
     use crate::container;
@@ -150,12 +153,18 @@ mod tests {
     fn wire(check: &str, labels: &[(&str, &str)]) -> WireContainer {
         let body = format!(r#"{{"Image":"mesh/whoami:1","Healthcheck":{check}}}"#);
         let mut wire: WireContainer = decode(body.as_bytes()).unwrap();
-        wire.labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        wire.labels = labels
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
         wire
     }
 
     fn http(path: &str) -> HealthTest {
-        HealthTest::Http { port: Port::new(80).unwrap(), path: path.to_owned() }
+        HealthTest::Http {
+            port: Port::new(80).unwrap(),
+            path: path.to_owned(),
+        }
     }
 
     #[test]
@@ -169,8 +178,16 @@ mod tests {
                 vec![],
                 HealthTest::Exec(vec!["curl".into(), "-f".into(), "a b".into()]),
             ),
-            (r#"{"Test":["CMD-SHELL","a || exit 1"]}"#, vec![], HealthTest::Shell("a || exit 1".into())),
-            ("null", vec![(label, "80/healthz?a=b"), ("c", "d")], http("/healthz?a=b")),
+            (
+                r#"{"Test":["CMD-SHELL","a || exit 1"]}"#,
+                vec![],
+                HealthTest::Shell("a || exit 1".into()),
+            ),
+            (
+                "null",
+                vec![(label, "80/healthz?a=b"), ("c", "d")],
+                http("/healthz?a=b"),
+            ),
             (r#"{"Interval":5000000}"#, vec![(label, "80/")], http("/")),
         ] {
             let wire = wire(check, &labels);
@@ -178,7 +195,11 @@ mod tests {
             assert_eq!(spec.health.test, test, "{check}");
             assert!(!spec.labels.contains_key(label));
             let shown = container::show(&spec);
-            assert_eq!((&shown.healthcheck, &shown.labels), (&wire.healthcheck, &wire.labels), "{check}");
+            assert_eq!(
+                (&shown.healthcheck, &shown.labels),
+                (&wire.healthcheck, &wire.labels),
+                "{check}"
+            );
         }
         let spec = container::container(&wire("null", &[(label, "80")])).unwrap();
         assert_eq!(spec.health.test, http("/"), "the path should default to /");
@@ -199,7 +220,10 @@ mod tests {
                 retries: Some(4),
             }
         );
-        assert_eq!(container::container(&wire("{}", &[])).unwrap().health, HealthConfig::default());
+        assert_eq!(
+            container::container(&wire("{}", &[])).unwrap().health,
+            HealthConfig::default()
+        );
     }
 
     #[test]
@@ -222,7 +246,9 @@ mod tests {
             ("null", vec![(label, "80/a b")], "Labels[mesh.health-http]"),
             ("null", vec![(label, "")], "Labels[mesh.health-http]"),
         ] {
-            let error = container::container(&wire(check, &labels)).expect_err(check).to_string();
+            let error = container::container(&wire(check, &labels))
+                .expect_err(check)
+                .to_string();
             let expected = format!("invalid value for TaskTemplate.ContainerSpec.{field}: ");
             assert!(error.starts_with(&expected), "{check} {labels:?}: {error}");
         }

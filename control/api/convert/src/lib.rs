@@ -21,7 +21,6 @@ pub mod cluster;
 pub mod container;
 pub mod container_options;
 pub mod content;
-pub mod encryption;
 mod error;
 pub mod event;
 pub mod force_new_cluster;
@@ -45,17 +44,11 @@ pub mod tls;
 
 use std::time::Duration;
 
-use mesh_core::label::{self, Declared, LabelError, Parsed, Problem};
-use mesh_core::time::Timestamp;
+use mesh_model::label::{self, Declared, LabelError, Parsed, Problem};
+use mesh_model::time::Timestamp;
+pub use mesh_status::{encryption, time_text};
 
 pub use self::error::ConvertError;
-
-/// Formats a time as RFC 3339 with up to nine fractional digits. Trailing zeros are omitted, as in Go's `RFC3339Nano`.
-pub fn time_text(time: Timestamp) -> String {
-    let nanos = i128::from(time.0);
-    jiff::Timestamp::from_nanosecond(nanos)
-        .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |stamp| stamp.to_string())
-}
 
 /// Formats a time as `SECONDS.NANOSECONDS` since the Unix epoch, the format of Docker's `since` and `until` parameters.
 pub fn seconds_text(time: Timestamp) -> String {
@@ -87,12 +80,14 @@ pub fn labels<T: Declared>(field: &str, labels: &mesh_api::engine::Map) -> Resul
         return Err(ConvertError::field(field, "a label key must not be empty"));
     }
     let labels = Parsed::from(labels.clone());
-    labels.check_request().map_err(|Problem { key, error }| match error {
-        LabelError::Unknown(scope) => {
-            ConvertError::unsupported(format!("{field}[{key}]"), label::hint(scope, &key))
-        }
-        _ => ConvertError::field(format!("{field}[{key}]"), error.to_string()),
-    })?;
+    labels
+        .check_request()
+        .map_err(|Problem { key, error }| match error {
+            LabelError::Unknown(scope) => {
+                ConvertError::unsupported(format!("{field}[{key}]"), label::hint(scope, &key))
+            }
+            _ => ConvertError::field(format!("{field}[{key}]"), error.to_string()),
+        })?;
     Ok(labels)
 }
 
@@ -109,12 +104,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_are_formatted_as_rfc_3339() {
-        assert_eq!(time_text(Timestamp(1_700_000_000_123_456_789)), "2023-11-14T22:13:20.123456789Z");
-        assert_eq!(time_text(Timestamp::ZERO), "1970-01-01T00:00:00Z");
-    }
-
-    #[test]
     fn error_for_negative_duration_includes_field_name() {
         let error = duration_from_nanos("RestartPolicy.Delay", -1).unwrap_err();
         assert_eq!(
@@ -128,12 +117,20 @@ mod tests {
         let (of_service, labels) = (labels::<label::ServiceValues>, labels::<label::NetworkValues>);
         let given = mesh_api::engine::Map::from([("mesh.lb".to_owned(), "least".to_owned())]);
         assert!(
-            labels("Labels", &given).unwrap_err().to_string().starts_with("Labels[mesh.lb] is not supported")
+            labels("Labels", &given)
+                .unwrap_err()
+                .to_string()
+                .starts_with("Labels[mesh.lb] is not supported")
         );
         let given = mesh_api::engine::Map::from([("meshed".to_owned(), String::new())]);
         assert!(labels("Labels", &given).is_ok());
         let drain = mesh_api::engine::Map::from([("mesh.drain".to_owned(), "1s".to_owned())]);
         assert!(labels("Labels", &drain).is_err() && of_service("Labels", &drain).is_ok());
-        assert!(labels("Labels", &drain).unwrap_err().to_string().contains("deploy.labels"));
+        assert!(
+            labels("Labels", &drain)
+                .unwrap_err()
+                .to_string()
+                .contains("deploy.labels")
+        );
     }
 }

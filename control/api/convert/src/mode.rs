@@ -1,15 +1,22 @@
 //! Converts service modes: replicated, global, replicated job and global job.
 
 use mesh_api::engine::service::{Global, Replicated, ReplicatedJob, ServiceMode as WireMode};
-use mesh_core::spec::ServiceMode;
+use mesh_model::spec::ServiceMode;
 
 use super::ConvertError;
 
 /// Converts a service mode. The default is a replicated service with one replica. Fails if several modes are set or a
 /// count is invalid.
 pub fn mode(wire: Option<&WireMode>) -> Result<ServiceMode, ConvertError> {
-    let Some(wire) = wire else { return Ok(ServiceMode::Replicated { replicas: 1 }) };
-    let WireMode { replicated, global, replicated_job, global_job } = wire;
+    let Some(wire) = wire else {
+        return Ok(ServiceMode::Replicated { replicas: 1 });
+    };
+    let WireMode {
+        replicated,
+        global,
+        replicated_job,
+        global_job,
+    } = wire;
     match (replicated, global, replicated_job, global_job) {
         (None, None, None, None) => Ok(ServiceMode::Replicated { replicas: 1 }),
         (Some(wanted), None, None, None) => {
@@ -30,18 +37,26 @@ fn parse_replicated_job(wire: ReplicatedJob) -> Result<ServiceMode, ConvertError
     const FIELD: &str = "ReplicatedJob.MaxConcurrent";
     let concurrency = wire.max_concurrent.unwrap_or(1);
     let max_concurrent = number(FIELD, concurrency)?;
-    let total_completions =
-        number("ReplicatedJob.TotalCompletions", wire.total_completions.unwrap_or(concurrency))?;
+    let total_completions = number(
+        "ReplicatedJob.TotalCompletions",
+        wire.total_completions.unwrap_or(concurrency),
+    )?;
     if max_concurrent == 0 && total_completions > 0 {
         let reason = "must be at least 1, or the job could never complete";
         return Err(ConvertError::field(format!("Mode.{FIELD}"), reason));
     }
-    Ok(ServiceMode::ReplicatedJob { max_concurrent, total_completions })
+    Ok(ServiceMode::ReplicatedJob {
+        max_concurrent,
+        total_completions,
+    })
 }
 
 fn number(field: &str, wanted: u64) -> Result<u32, ConvertError> {
     u32::try_from(wanted).map_err(|_| {
-        ConvertError::field(format!("Mode.{field}"), format!("{wanted} exceeds the maximum of {}", u32::MAX))
+        ConvertError::field(
+            format!("Mode.{field}"),
+            format!("{wanted} exceeds the maximum of {}", u32::MAX),
+        )
     })
 }
 
@@ -49,18 +64,33 @@ fn number(field: &str, wanted: u64) -> Result<u32, ConvertError> {
 pub fn show(mode: ServiceMode) -> WireMode {
     let unset = WireMode::default();
     match mode {
-        ServiceMode::Replicated { replicas } => {
-            WireMode { replicated: Some(Replicated { replicas: Some(u64::from(replicas)) }), ..unset }
-        }
-        ServiceMode::Global => WireMode { global: Some(Global {}), ..unset },
-        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+        ServiceMode::Replicated { replicas } => WireMode {
+            replicated: Some(Replicated {
+                replicas: Some(u64::from(replicas)),
+            }),
+            ..unset
+        },
+        ServiceMode::Global => WireMode {
+            global: Some(Global {}),
+            ..unset
+        },
+        ServiceMode::ReplicatedJob {
+            max_concurrent,
+            total_completions,
+        } => {
             let job = ReplicatedJob {
                 max_concurrent: Some(u64::from(max_concurrent)),
                 total_completions: Some(u64::from(total_completions)),
             };
-            WireMode { replicated_job: Some(job), ..unset }
+            WireMode {
+                replicated_job: Some(job),
+                ..unset
+            }
         }
-        ServiceMode::GlobalJob => WireMode { global_job: Some(Global {}), ..unset },
+        ServiceMode::GlobalJob => WireMode {
+            global_job: Some(Global {}),
+            ..unset
+        },
     }
 }
 
@@ -95,11 +125,17 @@ mod tests {
         for (text, wanted) in [
             ("{}", ServiceMode::Replicated { replicas: 1 }),
             (r#"{"Replicated":{}}"#, ServiceMode::Replicated { replicas: 1 }),
-            (r#"{"Replicated":{"Replicas":0}}"#, ServiceMode::Replicated { replicas: 0 }),
+            (
+                r#"{"Replicated":{"Replicas":0}}"#,
+                ServiceMode::Replicated { replicas: 0 },
+            ),
             (r#"{"ReplicatedJob":{}}"#, job(1, 1)),
             (r#"{"ReplicatedJob":{"MaxConcurrent":3}}"#, job(3, 3)),
             (r#"{"ReplicatedJob":{"TotalCompletions":9}}"#, job(1, 9)),
-            (r#"{"ReplicatedJob":{"MaxConcurrent":0,"TotalCompletions":0}}"#, job(0, 0)),
+            (
+                r#"{"ReplicatedJob":{"MaxConcurrent":0,"TotalCompletions":0}}"#,
+                job(0, 0),
+            ),
         ] {
             assert_eq!(parse_mode(text), Ok(wanted), "{text}");
         }
@@ -111,7 +147,10 @@ mod tests {
             ServiceMode::Replicated { replicas: 0 },
             ServiceMode::Replicated { replicas: 7 },
             ServiceMode::Global,
-            ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 10 },
+            ServiceMode::ReplicatedJob {
+                max_concurrent: 2,
+                total_completions: 10,
+            },
             ServiceMode::GlobalJob,
         ] {
             let text = serde_json::to_string(&show(given)).unwrap();
@@ -122,8 +161,14 @@ mod tests {
     #[test]
     fn error_for_invalid_service_mode_contains_field_name() {
         for (text, reason) in [
-            (r#"{"Replicated":{},"Global":{}}"#, "invalid value for Mode: only one of"),
-            (r#"{"Replicated":{},"GlobalJob":{}}"#, "invalid value for Mode: only one of"),
+            (
+                r#"{"Replicated":{},"Global":{}}"#,
+                "invalid value for Mode: only one of",
+            ),
+            (
+                r#"{"Replicated":{},"GlobalJob":{}}"#,
+                "invalid value for Mode: only one of",
+            ),
             (
                 r#"{"Replicated":{"Replicas":4294967296}}"#,
                 "invalid value for Mode.Replicated.Replicas: 4294967296 exceeds the maximum of 4294967295",

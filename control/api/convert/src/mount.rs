@@ -3,8 +3,8 @@
 use mesh_api::engine::container_spec::{
     BindOptions, Driver, Mount as WireMount, TmpfsOptions, VolumeOptions,
 };
-use mesh_core::spec::{Mount, MountSource, Propagation};
-use mesh_core::template::Context;
+use mesh_model::spec::{Mount, MountSource, Propagation};
+use mesh_model::template::Context;
 
 use super::ConvertError;
 use super::container::FIELD;
@@ -18,7 +18,10 @@ pub fn mounts(wire: &[WireMount]) -> Result<Vec<Mount>, ConvertError> {
         let field = format!("{FIELD}.Mounts[{at}]");
         let mount = mount(&field, wire, &context)?;
         if read.iter().any(|other| other.target == mount.target) {
-            return Err(ConvertError::field(field, format!("Duplicate mount point: {}", mount.target)));
+            return Err(ConvertError::field(
+                field,
+                format!("Duplicate mount point: {}", mount.target),
+            ));
         }
         read.push(mount);
     }
@@ -31,10 +34,15 @@ fn mount(field: &str, wire: &WireMount, context: &Context<'_>) -> Result<Mount, 
     reject_nul(&part("Source"), &wire.source)?;
     if !wire.target.starts_with('/') || wire.target.split('/').any(|part| part == "..") || wire.target == "/"
     {
-        let reason = format!("{:?}: expected an absolute path other than /, without \"..\"", wire.target);
+        let reason = format!(
+            "{:?}: expected an absolute path other than /, without \"..\"",
+            wire.target
+        );
         return Err(ConvertError::field(part("Target"), reason));
     }
-    context.render(&wire.source).map_err(|error| ConvertError::template(&part("Source"), &error))?;
+    context
+        .render(&wire.source)
+        .map_err(|error| ConvertError::template(&part("Source"), &error))?;
     // As in Swarm, the default type is `bind`.
     let wanted = if wire.kind.is_empty() { "bind" } else { &wire.kind };
     for (kind, given, name) in [
@@ -56,30 +64,52 @@ fn mount(field: &str, wire: &WireMount, context: &Context<'_>) -> Result<Mount, 
             return Err(ConvertError::field(part("Type"), reason));
         }
     };
-    Ok(Mount { target: wire.target.clone(), read_only: wire.read_only, source })
+    Ok(Mount {
+        target: wire.target.clone(),
+        read_only: wire.read_only,
+        source,
+    })
 }
 
 fn bind(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
     if !wire.source.starts_with('/') {
-        let reason = format!("invalid mount path: '{}' mount path must be absolute", wire.source);
+        let reason = format!(
+            "invalid mount path: '{}' mount path must be absolute",
+            wire.source
+        );
         return Err(ConvertError::field(format!("{field}.Source"), reason));
     }
     let options = wire.bind_options.clone().unwrap_or_default();
-    let name =
-        if options.propagation.is_empty() { Propagation::default().as_str() } else { &options.propagation };
+    let name = if options.propagation.is_empty() {
+        Propagation::default().as_str()
+    } else {
+        &options.propagation
+    };
     let Some(propagation) = Propagation::ALL.into_iter().find(|known| known.as_str() == name) else {
-        let reason =
-            format!("{name:?}: expected one of {}", Propagation::ALL.map(Propagation::as_str).join(", "));
-        return Err(ConvertError::field(format!("{field}.BindOptions.Propagation"), reason));
+        let reason = format!(
+            "{name:?}: expected one of {}",
+            Propagation::ALL.map(Propagation::as_str).join(", ")
+        );
+        return Err(ConvertError::field(
+            format!("{field}.BindOptions.Propagation"),
+            reason,
+        ));
     };
     let create = options.create_mountpoint;
-    if (BindOptions { propagation: String::new(), create_mountpoint: false, ..options })
-        != BindOptions::default()
+    if (BindOptions {
+        propagation: String::new(),
+        create_mountpoint: false,
+        ..options
+    }) != BindOptions::default()
     {
         let reason = "only Propagation and CreateMountpoint can be set; remove the other bind options";
         return Err(ConvertError::unsupported(format!("{field}.BindOptions"), reason));
     }
-    Ok(MountSource::Bind { path: wire.source.clone(), propagation, create })
+    Ok(MountSource::Bind {
+        path: wire.source.clone(),
+        propagation,
+        create,
+    })
 }
 
 fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
@@ -98,11 +128,17 @@ fn volume(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
 fn tmpfs(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
     let options = wire.tmpfs_options.clone().unwrap_or_default();
     if !wire.source.is_empty() {
-        return Err(ConvertError::field(format!("{field}.Source"), "must be empty for a tmpfs mount"));
+        return Err(ConvertError::field(
+            format!("{field}.Source"),
+            "must be empty for a tmpfs mount",
+        ));
     }
     if !options.options.is_empty() {
         let field = format!("{field}.TmpfsOptions.Options");
-        return Err(ConvertError::unsupported(field, "only SizeBytes and Mode can be set"));
+        return Err(ConvertError::unsupported(
+            field,
+            "only SizeBytes and Mode can be set",
+        ));
     }
     let size_bytes = u64::try_from(options.size_bytes).map_err(|_| {
         ConvertError::field(
@@ -114,24 +150,52 @@ fn tmpfs(field: &str, wire: &WireMount) -> Result<MountSource, ConvertError> {
         let reason = format!("octal mode {:o} exceeds the maximum of 7777", options.mode);
         return Err(ConvertError::field(format!("{field}.TmpfsOptions.Mode"), reason));
     }
-    Ok(MountSource::Tmpfs { size_bytes, mode: Some(options.mode).filter(|mode| *mode != 0) })
+    Ok(MountSource::Tmpfs {
+        size_bytes,
+        mode: Some(options.mode).filter(|mode| *mode != 0),
+    })
 }
 
 /// Converts a mount to its API representation.
 pub fn show(mount: &Mount) -> WireMount {
-    let shown =
-        WireMount { target: mount.target.clone(), read_only: mount.read_only, ..WireMount::default() };
+    let shown = WireMount {
+        target: mount.target.clone(),
+        read_only: mount.read_only,
+        ..WireMount::default()
+    };
     match &mount.source {
-        MountSource::Bind { path, propagation, create } => {
-            let mut options = BindOptions { create_mountpoint: *create, ..BindOptions::default() };
+        MountSource::Bind {
+            path,
+            propagation,
+            create,
+        } => {
+            let mut options = BindOptions {
+                create_mountpoint: *create,
+                ..BindOptions::default()
+            };
             if *propagation != Propagation::default() {
                 propagation.as_str().clone_into(&mut options.propagation);
             }
             let bind_options = Some(options).filter(|options| *options != BindOptions::default());
-            WireMount { kind: "bind".to_owned(), source: path.clone(), bind_options, ..shown }
+            WireMount {
+                kind: "bind".to_owned(),
+                source: path.clone(),
+                bind_options,
+                ..shown
+            }
         }
-        MountSource::Volume { name, driver, driver_options, labels, no_copy, subpath } => {
-            let config = Driver { name: driver.clone(), options: driver_options.clone() };
+        MountSource::Volume {
+            name,
+            driver,
+            driver_options,
+            labels,
+            no_copy,
+            subpath,
+        } => {
+            let config = Driver {
+                name: driver.clone(),
+                options: driver_options.clone(),
+            };
             let options = VolumeOptions {
                 no_copy: *no_copy,
                 labels: labels.to_map(),
@@ -152,7 +216,11 @@ pub fn show(mount: &Mount) -> WireMount {
                 options: Vec::new(),
             };
             let tmpfs_options = Some(options).filter(|options| *options != TmpfsOptions::default());
-            WireMount { kind: "tmpfs".to_owned(), tmpfs_options, ..shown }
+            WireMount {
+                kind: "tmpfs".to_owned(),
+                tmpfs_options,
+                ..shown
+            }
         }
     }
 }
@@ -177,7 +245,11 @@ mod tests {
         ] {
             let wire: WireMount = decode(body.as_bytes()).unwrap();
             assert_eq!(
-                mounts(std::slice::from_ref(&wire)).unwrap().iter().map(show).collect::<Vec<_>>(),
+                mounts(std::slice::from_ref(&wire))
+                    .unwrap()
+                    .iter()
+                    .map(show)
+                    .collect::<Vec<_>>(),
                 [wire]
             );
         }
@@ -199,20 +271,28 @@ mod tests {
                 r#"{"Type":"bind","Source":"/a","Target":"/a","BindOptions":{"Propagation":"up"}}"#,
                 "BindOptions.Propagation: ",
             ),
-            (r#"{"Type":"npipe","Source":"a","Target":"/a"}"#, "Type: mount type unknown"),
+            (
+                r#"{"Type":"npipe","Source":"a","Target":"/a"}"#,
+                "Type: mount type unknown",
+            ),
             (r#"{"Type":"tmpfs","Source":"a","Target":"/a"}"#, "Source: "),
             (
                 r#"{"Type":"tmpfs","Target":"/a","VolumeOptions":{"NoCopy":true}}"#,
                 "VolumeOptions: must not be",
             ),
         ] {
-            let error = mounts(&[decode(body.as_bytes()).unwrap()]).expect_err(body).to_string();
+            let error = mounts(&[decode(body.as_bytes()).unwrap()])
+                .expect_err(body)
+                .to_string();
             let begins = format!("invalid value for {FIELD}.Mounts[0].{message}");
             assert!(error.starts_with(&begins), "{error}");
         }
         let twice: WireMount = decode(br#"{"Type":"volume","Target":"/a"}"#).unwrap();
         assert!(
-            mounts(&[twice.clone(), twice]).unwrap_err().to_string().ends_with("Duplicate mount point: /a")
+            mounts(&[twice.clone(), twice])
+                .unwrap_err()
+                .to_string()
+                .ends_with("Duplicate mount point: /a")
         );
     }
 }

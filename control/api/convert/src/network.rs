@@ -8,11 +8,11 @@ use mesh_api::engine::network::{
     ENCRYPTED_OPTION, Ipam, IpamConfig, MTU_OPTION, Network as WireNetwork, NetworkCreate, OVERLAY,
     VNI_OPTION,
 };
-use mesh_core::assignment::NetworkView;
-use mesh_core::id::NetworkId;
-use mesh_core::label;
-use mesh_core::object::{EndpointId, Network};
-use mesh_core::spec::{IpRange, NetworkSpec};
+use mesh_model::assignment::NetworkView;
+use mesh_model::id::NetworkId;
+use mesh_model::label;
+use mesh_model::object::{EndpointId, Network};
+use mesh_model::spec::{IpRange, NetworkSpec};
 
 use super::ConvertError;
 use super::{labels, service, time_text};
@@ -25,7 +25,10 @@ pub fn spec(wire: &NetworkCreate) -> Result<NetworkSpec, ConvertError> {
     reject_unsupported(wire)?;
     let (subnet, gateway) = range(wire.ipam.as_ref())?;
     let config = wire.ipam.as_ref().and_then(|ipam| ipam.config.first());
-    let ip_range = self::subnet("IPAM.Config[0].IPRange", config.map_or("", |config| &config.ip_range))?;
+    let ip_range = self::subnet(
+        "IPAM.Config[0].IPRange",
+        config.map_or("", |config| &config.ip_range),
+    )?;
     let mut other_options = wire.options.clone();
     other_options.retain(|key, _| ![ENCRYPTED_OPTION, MTU_OPTION].contains(&key.as_str()));
     let mut labels = labels("Labels", &wire.labels)?;
@@ -60,7 +63,10 @@ fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
         return Err(ConvertError::field("Driver", reason));
     }
     if !matches!(wire.scope.as_str(), "" | "swarm") {
-        return Err(ConvertError::field("Scope", format!("{:?}: expected swarm", wire.scope)));
+        return Err(ConvertError::field(
+            "Scope",
+            format!("{:?}: expected swarm", wire.scope),
+        ));
     }
     if wire.enable_ipv6 == Some(true) {
         return Err(ConvertError::unsupported("EnableIPv6", "networks are IPv4 only"));
@@ -73,10 +79,22 @@ fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
     }
     if wire.options.contains_key(VNI_OPTION) {
         let reason = "the managers assign the VXLAN network identifier; omit the option";
-        return Err(ConvertError::unsupported(format!("Options[{VNI_OPTION}]"), reason));
+        return Err(ConvertError::unsupported(
+            format!("Options[{VNI_OPTION}]"),
+            reason,
+        ));
+    }
+    for (option, value) in &wire.options {
+        if let Some(advice) = mesh_api::engine::network::restriction_advice(option, value, wire.internal) {
+            return Err(ConvertError::unsupported(format!("Options[{option}]"), advice));
+        }
     }
     // Reject likely misspellings of `encrypted`, which would silently create an unencrypted network.
-    match wire.options.keys().find(|key| *key != ENCRYPTED_OPTION && key.to_lowercase().contains("crypt")) {
+    match wire
+        .options
+        .keys()
+        .find(|key| *key != ENCRYPTED_OPTION && key.to_lowercase().contains("crypt"))
+    {
         Some(key) => Err(ConvertError::unsupported(
             format!("Options[{key}]"),
             format!("to encrypt the network, set the option {ENCRYPTED_OPTION}"),
@@ -92,9 +110,10 @@ fn reject_unsupported(wire: &NetworkCreate) -> Result<(), ConvertError> {
 fn encrypted(wire: &NetworkCreate) -> Result<Option<&String>, ConvertError> {
     let field = format!("Options[{ENCRYPTED_OPTION}]");
     match wire.options.get(ENCRYPTED_OPTION) {
-        Some(_) if wire.ingress => {
-            Err(ConvertError::unsupported(field, "the ingress network cannot be encrypted"))
-        }
+        Some(_) if wire.ingress => Err(ConvertError::unsupported(
+            field,
+            "the ingress network cannot be encrypted",
+        )),
         Some(text) if !["", "true", "yes", "on", "1"].contains(&text.to_lowercase().as_str()) => {
             Err(ConvertError::field(
                 field,
@@ -106,7 +125,9 @@ fn encrypted(wire: &NetworkCreate) -> Result<Option<&String>, ConvertError> {
 }
 
 fn mtu(options: &Map) -> Result<Option<u16>, ConvertError> {
-    let Some(text) = options.get(MTU_OPTION) else { return Ok(None) };
+    let Some(text) = options.get(MTU_OPTION) else {
+        return Ok(None);
+    };
     match text.parse() {
         Ok(mtu) if MTU_RANGE.contains(&mtu) => Ok(Some(mtu)),
         _ => Err(ConvertError::field(
@@ -127,10 +148,18 @@ fn range(ipam: Option<&Ipam>) -> Result<(Option<IpNet>, Option<IpAddr>), Convert
     let config = match ipam.config.as_slice() {
         [] => return Ok((None, None)),
         [one] => one,
-        _ => return Err(ConvertError::unsupported("IPAM.Config", "a network can have only one subnet")),
+        _ => {
+            return Err(ConvertError::unsupported(
+                "IPAM.Config",
+                "a network can have only one subnet",
+            ));
+        }
     };
     if !config.auxiliary_addresses.is_empty() {
-        return Err(ConvertError::unsupported("IPAM.Config[0].AuxiliaryAddresses", "omit the field"));
+        return Err(ConvertError::unsupported(
+            "IPAM.Config[0].AuxiliaryAddresses",
+            "omit the field",
+        ));
     }
     let subnet = subnet("IPAM.Config[0].Subnet", &config.subnet)?;
     Ok((subnet, gateway(&config.gateway, subnet)?))
@@ -143,7 +172,10 @@ pub fn subnet(field: &str, text: &str) -> Result<Option<IpNet>, ConvertError> {
         return Ok(None);
     }
     let net: IpNet = text.parse().map_err(|_| {
-        ConvertError::field(field, format!("{text:?} is not a subnet in CIDR notation, such as 10.1.0.0/24"))
+        ConvertError::field(
+            field,
+            format!("{text:?} is not a subnet in CIDR notation, such as 10.1.0.0/24"),
+        )
     })?;
     match net {
         IpNet::V4(_) => Ok(Some(net.trunc())),
@@ -156,11 +188,15 @@ fn gateway(text: &str, subnet: Option<IpNet>) -> Result<Option<IpAddr>, ConvertE
     if text.is_empty() {
         return Ok(None);
     }
-    let address: IpAddr =
-        text.parse().map_err(|_| ConvertError::field(FIELD, format!("{text:?} is not an IP address")))?;
+    let address: IpAddr = text
+        .parse()
+        .map_err(|_| ConvertError::field(FIELD, format!("{text:?} is not an IP address")))?;
     match subnet {
         Some(subnet) if subnet.contains(&address) => Ok(Some(address)),
-        Some(subnet) => Err(ConvertError::field(FIELD, format!("{address} is not in the subnet {subnet}"))),
+        Some(subnet) => Err(ConvertError::field(
+            FIELD,
+            format!("{address} is not in the subnet {subnet}"),
+        )),
         None => Err(ConvertError::field(FIELD, "a gateway needs a subnet (--subnet)")),
     }
 }
@@ -176,7 +212,12 @@ pub(crate) fn split_labels(network: &Network) -> (Map, Option<String>) {
 pub fn show(network: &Network) -> WireNetwork {
     let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
     options.extend(network.spec.other_options.clone());
-    options.extend(network.spec.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.to_string())));
+    options.extend(
+        network
+            .spec
+            .mtu
+            .map(|mtu| (MTU_OPTION.to_owned(), mtu.to_string())),
+    );
     let (labels, encryption) = split_labels(network);
     options.extend(encryption.map(|value| (ENCRYPTED_OPTION.to_owned(), value)));
     WireNetwork {
@@ -191,7 +232,11 @@ pub fn show(network: &Network) -> WireNetwork {
             options: Map::new(),
             config: vec![IpamConfig {
                 subnet: network.subnet.to_string(),
-                ip_range: network.spec.ip_range.map(|range| range.cidr.to_string()).unwrap_or_default(),
+                ip_range: network
+                    .spec
+                    .ip_range
+                    .map(|range| range.cidr.to_string())
+                    .unwrap_or_default(),
                 gateway: network.gateway.to_string(),
                 ..IpamConfig::default()
             }],
@@ -214,14 +259,22 @@ pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
         ..IpamConfig::default()
     };
     let mut options = Map::from([(VNI_OPTION.to_owned(), network.vni.0.to_string())]);
-    options.extend(network.encrypted.then(|| (ENCRYPTED_OPTION.to_owned(), String::new())));
+    options.extend(
+        network
+            .encrypted
+            .then(|| (ENCRYPTED_OPTION.to_owned(), String::new())),
+    );
     WireNetwork {
         name: network.name.clone(),
         id: id.to_string(),
         scope: "swarm".to_owned(),
         driver: OVERLAY.to_owned(),
         enable_ipv4: true,
-        ipam: Ipam { driver: "default".to_owned(), config: vec![range], ..Ipam::default() },
+        ipam: Ipam {
+            driver: "default".to_owned(),
+            config: vec![range],
+            ..Ipam::default()
+        },
         internal: network.internal,
         ingress: network.ingress,
         options,
@@ -246,7 +299,9 @@ mod tests {
 
     fn error_message(rest: &str) -> String {
         let text = format!(r#"{{"Name":"back","Driver":"overlay",{rest}}}"#);
-        spec(&decode(text.as_bytes()).unwrap()).expect_err(rest).to_string()
+        spec(&decode(text.as_bytes()).unwrap())
+            .expect_err(rest)
+            .to_string()
     }
 
     #[test]
@@ -281,8 +336,14 @@ mod tests {
                 r#""Ingress":true,"Options":{"encrypted":""}"#,
                 "Options[encrypted] is not supported: the ingress network cannot be encrypted",
             ),
-            (r#""EnableIPv6":true"#, "EnableIPv6 is not supported: networks are IPv4 only"),
-            (r#""Scope":"local""#, r#"invalid value for Scope: "local": expected swarm"#),
+            (
+                r#""EnableIPv6":true"#,
+                "EnableIPv6 is not supported: networks are IPv4 only",
+            ),
+            (
+                r#""Scope":"local""#,
+                r#"invalid value for Scope: "local": expected swarm"#,
+            ),
         ] {
             assert_eq!(error_message(rest), message);
         }

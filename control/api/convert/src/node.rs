@@ -6,9 +6,9 @@ use mesh_api::engine::node::{
     Plugin,
 };
 use mesh_api::engine::service::{Platform, ResourceAmount};
-use mesh_core::object::{Node, NodeState};
-use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::Store;
+use mesh_model::object::{Node, NodeState};
+use mesh_model::spec::{Availability, NodeSpec, Role};
 
 use super::ConvertError;
 use super::container::show_amount;
@@ -22,11 +22,17 @@ pub fn spec(wire: &WireSpec) -> Result<NodeSpec, ConvertError> {
         "worker" => Role::Worker,
         "manager" => Role::Manager,
         other => {
-            return Err(ConvertError::field("Role", format!("{other:?}: expected worker or manager")));
+            return Err(ConvertError::field(
+                "Role",
+                format!("{other:?}: expected worker or manager"),
+            ));
         }
     };
     if wire.availability.is_empty() {
-        return Err(ConvertError::field("Availability", "expected active, pause or drain"));
+        return Err(ConvertError::field(
+            "Availability",
+            "expected active, pause or drain",
+        ));
     }
     Ok(NodeSpec {
         name: Some(wire.name.clone()).filter(|name| !name.is_empty()),
@@ -59,7 +65,13 @@ impl View {
     /// Creates a view from the root certificates in `store` and from `peers`, which lists the leader and the reachable
     /// managers.
     pub fn new(peers: Peers, store: &Store) -> Self {
-        Self { peers, roots: store.cluster().map(|cluster| TrustRoots::of(cluster)).unwrap_or_default() }
+        Self {
+            peers,
+            roots: store
+                .cluster()
+                .map(|cluster| TrustRoots::of(cluster))
+                .unwrap_or_default(),
+        }
     }
 }
 
@@ -73,7 +85,9 @@ pub fn show(node: &Node, view: &View) -> WireNode {
     });
     WireNode {
         id: node.id.to_string(),
-        version: Version { index: node.meta.version },
+        version: Version {
+            index: node.meta.version,
+        },
         created_at: time_text(node.meta.created_at),
         updated_at: time_text(node.meta.updated_at),
         spec: show_spec(&node.spec),
@@ -100,7 +114,10 @@ fn show_description(node: &Node, roots: &TrustRoots) -> NodeDescription {
     let reported = &node.description;
     NodeDescription {
         hostname: reported.hostname.clone(),
-        platform: Platform { architecture: reported.arch.clone(), os: reported.os.clone() },
+        platform: Platform {
+            architecture: reported.arch.clone(),
+            os: reported.os.clone(),
+        },
         resources: ResourceAmount {
             generic_resources: generic::show(&reported.generic),
             ..show_amount(reported.resources)
@@ -108,7 +125,10 @@ fn show_description(node: &Node, roots: &TrustRoots) -> NodeDescription {
         engine: EngineDescription {
             engine_version: reported.engine_version.clone(),
             labels: reported.engine.labels(),
-            plugins: vec![Plugin { kind: "Network".to_owned(), name: "overlay".to_owned() }],
+            plugins: vec![Plugin {
+                kind: "Network".to_owned(),
+                name: "overlay".to_owned(),
+            }],
         },
         tls_info: Some(roots.node_tls_info(node.issuer)),
     }
@@ -146,11 +166,16 @@ mod tests {
         };
         let converted = spec(&wire("worker", "drain")).unwrap();
         assert_eq!(show_spec(&converted), wire("worker", "drain"));
-        for (role, availability, field) in
-            [("king", "active", "Role"), ("worker", "asleep", "Availability"), ("worker", "", "Availability")]
-        {
+        for (role, availability, field) in [
+            ("king", "active", "Role"),
+            ("worker", "asleep", "Availability"),
+            ("worker", "", "Availability"),
+        ] {
             let message = spec(&wire(role, availability)).unwrap_err().to_string();
-            assert!(message.starts_with(&format!("invalid value for {field}: ")), "{message}");
+            assert!(
+                message.starts_with(&format!("invalid value for {field}: ")),
+                "{message}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 use mesh_api::engine::service::{
     Placement as WirePlacement, PlacementPreference, Platform as WirePlatform, Spread,
 };
-use mesh_core::spec::{Constraint, Placement, Platform, SpreadPreference};
+use mesh_model::spec::{Constraint, Placement, Platform, SpreadPreference};
 
 use super::ConvertError;
 
@@ -15,7 +15,10 @@ pub fn placement(wire: &WirePlacement) -> Result<Placement, ConvertError> {
             .map_err(|error| ConvertError::field(format!("{FIELD}.Constraints[{at}]"), error.to_string()))
     };
     let preference = |(at, wanted): (usize, &PlacementPreference)| {
-        let descriptor = wanted.spread.as_ref().map_or("", |spread| spread.spread_descriptor.as_str());
+        let descriptor = wanted
+            .spread
+            .as_ref()
+            .map_or("", |spread| spread.spread_descriptor.as_str());
         descriptor.parse::<SpreadPreference>().map_err(|error| {
             ConvertError::field(
                 format!("{FIELD}.Preferences[{at}].Spread.SpreadDescriptor"),
@@ -24,8 +27,18 @@ pub fn placement(wire: &WirePlacement) -> Result<Placement, ConvertError> {
         })
     };
     Ok(Placement {
-        constraints: wire.constraints.iter().enumerate().map(constraint).collect::<Result<_, _>>()?,
-        preferences: wire.preferences.iter().enumerate().map(preference).collect::<Result<_, _>>()?,
+        constraints: wire
+            .constraints
+            .iter()
+            .enumerate()
+            .map(constraint)
+            .collect::<Result<_, _>>()?,
+        preferences: wire
+            .preferences
+            .iter()
+            .enumerate()
+            .map(preference)
+            .collect::<Result<_, _>>()?,
         max_replicas_per_node: wire.max_replicas,
         platforms: wire.platforms.iter().map(platform).collect(),
     })
@@ -34,7 +47,9 @@ pub fn placement(wire: &WirePlacement) -> Result<Placement, ConvertError> {
 /// Converts a placement to its API representation.
 pub fn show(placement: &Placement) -> WirePlacement {
     let preference = |preference: &SpreadPreference| PlacementPreference {
-        spread: Some(Spread { spread_descriptor: preference.to_string() }),
+        spread: Some(Spread {
+            spread_descriptor: preference.to_string(),
+        }),
     };
     WirePlacement {
         constraints: placement.constraints.iter().map(ToString::to_string).collect(),
@@ -45,11 +60,17 @@ pub fn show(placement: &Placement) -> WirePlacement {
 }
 
 fn platform(wire: &WirePlatform) -> Platform {
-    Platform { os: wire.os.clone(), arch: wire.architecture.clone() }
+    Platform {
+        os: wire.os.clone(),
+        arch: wire.architecture.clone(),
+    }
 }
 
 fn show_platform(platform: &Platform) -> WirePlatform {
-    WirePlatform { os: platform.os.clone(), architecture: platform.arch.clone() }
+    WirePlatform {
+        os: platform.os.clone(),
+        architecture: platform.arch.clone(),
+    }
 }
 
 #[cfg(test)]
@@ -59,12 +80,20 @@ mod tests {
     #[test]
     fn placement_round_trips() {
         let given = WirePlacement {
-            constraints: vec!["node.role==worker".to_owned(), " NODE.labels.zone != a".to_owned()],
+            constraints: vec![
+                "node.role==worker".to_owned(),
+                " NODE.labels.zone != a".to_owned(),
+            ],
             preferences: vec![PlacementPreference {
-                spread: Some(Spread { spread_descriptor: "node.labels.zone".to_owned() }),
+                spread: Some(Spread {
+                    spread_descriptor: "node.labels.zone".to_owned(),
+                }),
             }],
             max_replicas: 2,
-            platforms: vec![WirePlatform { os: "linux".to_owned(), architecture: "amd64".to_owned() }],
+            platforms: vec![WirePlatform {
+                os: "linux".to_owned(),
+                architecture: "amd64".to_owned(),
+            }],
         };
         assert_eq!(show(&placement(&given).unwrap()), given);
     }
@@ -75,14 +104,22 @@ mod tests {
             constraints: vec!["node.role==worker".to_owned(), "node.role=x".to_owned()],
             ..WirePlacement::default()
         };
-        let preference =
-            WirePlacement { preferences: vec![PlacementPreference::default()], ..WirePlacement::default() };
+        let preference = WirePlacement {
+            preferences: vec![PlacementPreference::default()],
+            ..WirePlacement::default()
+        };
         for (wire, field) in [
             (constraint, "TaskTemplate.Placement.Constraints[1]"),
-            (preference, "TaskTemplate.Placement.Preferences[0].Spread.SpreadDescriptor"),
+            (
+                preference,
+                "TaskTemplate.Placement.Preferences[0].Spread.SpreadDescriptor",
+            ),
         ] {
             let message = placement(&wire).unwrap_err().to_string();
-            assert!(message.starts_with(&format!("invalid value for {field}: ")), "{message}");
+            assert!(
+                message.starts_with(&format!("invalid value for {field}: ")),
+                "{message}"
+            );
         }
     }
 }

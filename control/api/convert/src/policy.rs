@@ -1,7 +1,7 @@
 //! Converts restart, update and rollback policies between their Docker API types and the internal types.
 
 use mesh_api::engine::service::{RestartPolicy as WireRestart, UpdateConfig as WireUpdate};
-use mesh_core::spec::{FailureAction, RestartCondition, RestartPolicy, UpdateConfig, UpdateOrder};
+use mesh_model::spec::{FailureAction, RestartCondition, RestartPolicy, UpdateConfig, UpdateOrder};
 
 use super::ConvertError;
 use super::{duration_from_nanos, nanos};
@@ -22,7 +22,9 @@ pub fn restart(wire: &WireRestart) -> Result<RestartPolicy, ConvertError> {
         }
     };
     let time = |name: &str, nanos: Option<i64>, unset| {
-        nanos.map_or(Ok(unset), |nanos| duration_from_nanos(&format!("{FIELD}.{name}"), nanos))
+        nanos.map_or(Ok(unset), |nanos| {
+            duration_from_nanos(&format!("{FIELD}.{name}"), nanos)
+        })
     };
     Ok(RestartPolicy {
         condition,
@@ -115,9 +117,18 @@ mod tests {
 
     #[test]
     fn empty_policies_use_defaults() {
-        assert_eq!(restart(&WireRestart::default()).unwrap(), RestartPolicy::default());
-        let empty = WireUpdate { parallelism: 1, ..WireUpdate::default() };
-        assert_eq!(update("UpdateConfig", &empty, true).unwrap(), UpdateConfig::default());
+        assert_eq!(
+            restart(&WireRestart::default()).unwrap(),
+            RestartPolicy::default()
+        );
+        let empty = WireUpdate {
+            parallelism: 1,
+            ..WireUpdate::default()
+        };
+        assert_eq!(
+            update("UpdateConfig", &empty, true).unwrap(),
+            UpdateConfig::default()
+        );
     }
 
     #[test]
@@ -142,23 +153,47 @@ mod tests {
 
     #[test]
     fn rollback_config_rejects_rollback_as_failure_action() {
-        let given = WireUpdate { failure_action: "rollback".to_owned(), ..WireUpdate::default() };
+        let given = WireUpdate {
+            failure_action: "rollback".to_owned(),
+            ..WireUpdate::default()
+        };
         assert!(update("RollbackConfig", &given, false).is_err());
     }
 
     #[test]
     fn invalid_policy_values_are_rejected() {
-        let ratio = WireUpdate { max_failure_ratio: 1.5, ..WireUpdate::default() };
-        let nan = WireUpdate { max_failure_ratio: f32::NAN, ..WireUpdate::default() };
-        let order = WireUpdate { order: "first".to_owned(), ..WireUpdate::default() };
-        let delay = WireUpdate { delay: -1, ..WireUpdate::default() };
-        for (wire, field) in
-            [(ratio, "MaxFailureRatio"), (nan, "MaxFailureRatio"), (order, "Order"), (delay, "Delay")]
-        {
+        let ratio = WireUpdate {
+            max_failure_ratio: 1.5,
+            ..WireUpdate::default()
+        };
+        let nan = WireUpdate {
+            max_failure_ratio: f32::NAN,
+            ..WireUpdate::default()
+        };
+        let order = WireUpdate {
+            order: "first".to_owned(),
+            ..WireUpdate::default()
+        };
+        let delay = WireUpdate {
+            delay: -1,
+            ..WireUpdate::default()
+        };
+        for (wire, field) in [
+            (ratio, "MaxFailureRatio"),
+            (nan, "MaxFailureRatio"),
+            (order, "Order"),
+            (delay, "Delay"),
+        ] {
             let message = update("UpdateConfig", &wire, true).unwrap_err().to_string();
-            assert!(message.starts_with(&format!("invalid value for UpdateConfig.{field}:")), "{message}");
+            assert!(
+                message.starts_with(&format!("invalid value for UpdateConfig.{field}:")),
+                "{message}"
+            );
         }
-        let condition = WireRestart { condition: "always".to_owned(), ..WireRestart::default() };
+        let condition = WireRestart {
+            condition: "always".to_owned(),
+            ..WireRestart::default()
+        };
         assert!(restart(&condition).is_err());
     }
 }

@@ -11,7 +11,7 @@ use mesh_api::engine::is_empty_value;
 use mesh_api::label::{
     APPARMOR, ContainerValues, NO_NEW_PRIVILEGES, SECCOMP, SELINUX, SELINUX_IN_FIELD, ValueError,
 };
-use mesh_core::spec::{ContainerSpec, Labels, Seccomp, SecurityOptions};
+use mesh_model::spec::{ContainerSpec, Labels, Seccomp, SecurityOptions};
 
 use super::ConvertError;
 
@@ -29,14 +29,20 @@ pub fn apply(
     privileges: Option<&Privileges>,
 ) -> Result<(), ConvertError> {
     let ContainerSpec { labels, options, .. } = container;
-    let given = privileges.map(|wire| read_privileges(wire, labels)).transpose()?.unwrap_or_default();
+    let given = privileges
+        .map(|wire| read_privileges(wire, labels))
+        .transpose()?
+        .unwrap_or_default();
     let has_seccomp = given.seccomp != Seccomp::Default;
     let in_field = [
         (NO_NEW_PRIVILEGES, given.no_new_privileges),
         (SECCOMP, has_seccomp),
         (APPARMOR, given.apparmor_profile.is_some()),
     ];
-    if let Some((key, _)) = in_field.iter().find(|(key, is_set)| *is_set && labels.contains_key(*key)) {
+    if let Some((key, _)) = in_field
+        .iter()
+        .find(|(key, is_set)| *is_set && labels.contains_key(*key))
+    {
         return Err(ConvertError::field(
             format!("{FIELD}.Labels[{key}]"),
             "this setting is also specified in the Privileges field; remove either the label or the field",
@@ -48,7 +54,11 @@ pub fn apply(
     // SELinux has no option. The Docker runtime reads the label, and the native runtime does not use SELinux.
     options.security = SecurityOptions {
         no_new_privileges: given.no_new_privileges || values.no_new_privileges,
-        seccomp: if has_seccomp { given.seccomp } else { values.seccomp.clone() },
+        seccomp: if has_seccomp {
+            given.seccomp
+        } else {
+            values.seccomp.clone()
+        },
         apparmor_profile: given.apparmor_profile.or_else(|| values.apparmor_profile.clone()),
     };
     Ok(())
@@ -68,10 +78,17 @@ pub fn show(container: &ContainerSpec) -> Option<Privileges> {
     let shown = Privileges {
         seccomp: seccomp
             .filter(|_| unlabelled(SECCOMP))
-            .map(|(mode, profile)| SeccompOptions { mode: mode.to_owned(), profile }),
-        app_armor: apparmor_disabled.then(|| AppArmorOptions { mode: "disabled".to_owned() }),
-        selinux_context: (!unlabelled(SELINUX_IN_FIELD))
-            .then(|| SelinuxContext { disable: true, ..SelinuxContext::default() }),
+            .map(|(mode, profile)| SeccompOptions {
+                mode: mode.to_owned(),
+                profile,
+            }),
+        app_armor: apparmor_disabled.then(|| AppArmorOptions {
+            mode: "disabled".to_owned(),
+        }),
+        selinux_context: (!unlabelled(SELINUX_IN_FIELD)).then(|| SelinuxContext {
+            disable: true,
+            ..SelinuxContext::default()
+        }),
         no_new_privileges: security.no_new_privileges && unlabelled(NO_NEW_PRIVILEGES),
         ..Privileges::default()
     };
@@ -90,7 +107,11 @@ pub fn without_stored_settings(mut labels: Labels) -> Labels {
 /// stored as a container label in `labels`.
 fn read_privileges(wire: &Privileges, labels: &mut Labels) -> Result<SecurityOptions, ConvertError> {
     let field = |name: &str| format!("{FIELD}.Privileges.{name}");
-    if wire.credential_spec.as_ref().is_some_and(|spec| !is_empty_value(spec)) {
+    if wire
+        .credential_spec
+        .as_ref()
+        .is_some_and(|spec| !is_empty_value(spec))
+    {
         return Err(ConvertError::unsupported(
             field("CredentialSpec"),
             "credential specs are only available on Windows; omit the field",
@@ -98,29 +119,49 @@ fn read_privileges(wire: &Privileges, labels: &mut Labels) -> Result<SecurityOpt
     }
     match &wire.selinux_context {
         Some(SelinuxContext { disable: true, .. }) => {
-            labels.entry(SELINUX.to_owned()).or_insert_with(|| "disable".to_owned());
+            labels
+                .entry(SELINUX.to_owned())
+                .or_insert_with(|| "disable".to_owned());
             labels.insert(SELINUX_IN_FIELD.to_owned(), String::new());
         }
         Some(context) if *context != SelinuxContext::default() => {
-            return Err(ConvertError::unsupported(field("SELinuxContext"), ValueError::Selinux.to_string()));
+            return Err(ConvertError::unsupported(
+                field("SELinuxContext"),
+                ValueError::Selinux.to_string(),
+            ));
         }
         _ => {}
     }
-    let seccomp = wire.seccomp.as_ref().map(read_seccomp).transpose()?.unwrap_or_default();
+    let seccomp = wire
+        .seccomp
+        .as_ref()
+        .map(read_seccomp)
+        .transpose()?
+        .unwrap_or_default();
     let apparmor_profile = match wire.app_armor.as_ref().map_or("", |options| &options.mode) {
         "" | "default" => None,
         "disabled" => Some(UNCONFINED.to_owned()),
-        _ => return Err(ConvertError::field(field("AppArmor.Mode"), "expected default or disabled")),
+        _ => {
+            return Err(ConvertError::field(
+                field("AppArmor.Mode"),
+                "expected default or disabled",
+            ));
+        }
     };
-    Ok(SecurityOptions { no_new_privileges: wire.no_new_privileges, seccomp, apparmor_profile })
+    Ok(SecurityOptions {
+        no_new_privileges: wire.no_new_privileges,
+        seccomp,
+        apparmor_profile,
+    })
 }
 
 fn read_seccomp(wire: &SeccompOptions) -> Result<Seccomp, ConvertError> {
     let invalid = |reason: &str| ConvertError::field(format!("{FIELD}.Privileges.Seccomp"), reason);
     match wire.mode.as_str() {
         "custom" => {
-            let bytes =
-                STANDARD.decode(&wire.profile).map_err(|_| invalid("the profile is not valid base64"))?;
+            let bytes = STANDARD
+                .decode(&wire.profile)
+                .map_err(|_| invalid("the profile is not valid base64"))?;
             let profile =
                 std::str::from_utf8(&bytes).map_err(|_| invalid("the profile is not valid UTF-8"))?;
             Seccomp::custom(profile).map_err(|error| invalid(&error.to_string()))
@@ -158,15 +199,30 @@ mod tests {
         let given = wire(&labels, &Value::Null);
         let spec = container::container(&given).unwrap();
         let options = &spec.options;
-        assert_eq!((options.privileged, options.shm_size_bytes), (true, Some(1 << 30)));
+        assert_eq!(
+            (options.privileged, options.shm_size_bytes),
+            (true, Some(1 << 30))
+        );
         let seccomp = Seccomp::Custom(PROFILE.to_owned());
         let apparmor_profile = Some("web".to_owned());
-        assert_eq!(options.security, SecurityOptions { no_new_privileges: true, seccomp, apparmor_profile });
+        assert_eq!(
+            options.security,
+            SecurityOptions {
+                no_new_privileges: true,
+                seccomp,
+                apparmor_profile
+            }
+        );
         let devices = options.devices.iter();
         let devices = devices.map(|it| format!("{} {} {}", it.host_path, it.container_path, it.permissions));
         assert_eq!(
             devices.collect::<Vec<_>>(),
-            ["/dev/a /dev/a rwm", "/dev/b /dev/b r", "/dev/c /dev/d rwm", "/dev/e /dev/f rw"]
+            [
+                "/dev/a /dev/a rwm",
+                "/dev/b /dev/b r",
+                "/dev/c /dev/d rwm",
+                "/dev/e /dev/f rw"
+            ]
         );
         assert_eq!(container::show(&spec), given);
     }
@@ -182,7 +238,11 @@ mod tests {
         let apparmor_profile = Some(UNCONFINED.to_owned());
         assert_eq!(
             spec.options.security,
-            SecurityOptions { no_new_privileges: true, seccomp, apparmor_profile }
+            SecurityOptions {
+                no_new_privileges: true,
+                seccomp,
+                apparmor_profile
+            }
         );
         assert_eq!(container::show(&spec), given);
     }
@@ -191,7 +251,7 @@ mod tests {
     fn option_that_disables_selinux_is_stored_as_container_label() {
         let spec =
             container::container(&wire(&json!({}), &json!({"SELinuxContext": {"Disable": true}}))).unwrap();
-        assert_eq!(spec.labels[mesh_core::label::SELINUX], "disable");
+        assert_eq!(spec.labels[mesh_model::label::SELINUX], "disable");
         let shown = container::show(&spec);
         assert!(shown.labels.is_empty());
         assert_eq!(container::container(&shown).unwrap(), spec);
@@ -201,23 +261,65 @@ mod tests {
     fn error_for_invalid_setting_includes_field_name() {
         let none = Value::Null;
         for (labels, privileges, message) in [
-            (json!({PRIVILEGED: "yes"}), none.clone(), "[mesh.privileged]: expected \"on\" or \"off\""),
-            (json!({SHM_SIZE: "-1"}), none.clone(), "[mesh.shm-size]: \"-1\" is not a valid size"),
-            (json!({SHM_SIZE: "99999999999999g"}), none.clone(), "is not a valid size"),
-            (json!({SECCOMP: "{}"}), none.clone(), "seccomp]: a seccomp profile must be"),
+            (
+                json!({PRIVILEGED: "yes"}),
+                none.clone(),
+                "[mesh.privileged]: expected \"on\" or \"off\"",
+            ),
+            (
+                json!({SHM_SIZE: "-1"}),
+                none.clone(),
+                "[mesh.shm-size]: \"-1\" is not a valid size",
+            ),
+            (
+                json!({SHM_SIZE: "99999999999999g"}),
+                none.clone(),
+                "is not a valid size",
+            ),
+            (
+                json!({SECCOMP: "{}"}),
+                none.clone(),
+                "seccomp]: a seccomp profile must be",
+            ),
             (
                 json!({SELINUX: "type:spc_t"}),
                 none.clone(),
                 "label]: SELinux labels can be disabled but not set",
             ),
-            (json!({"mesh.security-opt.systempaths": "unconfined"}), none.clone(), "is not supported"),
-            (json!({NO_NEW_PRIVILEGES: "off"}), json!({"NoNewPrivileges": true}), "is also specified in"),
-            (none.clone(), json!({"SELinuxContext": {"Type": "spc_t"}}), "SELinuxContext is not supported"),
-            (none.clone(), json!({"Seccomp": {"Mode": "custom"}}), "Seccomp: a seccomp profile must be"),
-            (none.clone(), json!({"Seccomp": {"Profile": "e30="}}), "Seccomp: Profile is allowed only if"),
-            (none.clone(), json!({"AppArmor": {"Mode": "strict"}}), "AppArmor.Mode: expected default"),
+            (
+                json!({"mesh.security-opt.systempaths": "unconfined"}),
+                none.clone(),
+                "is not supported",
+            ),
+            (
+                json!({NO_NEW_PRIVILEGES: "off"}),
+                json!({"NoNewPrivileges": true}),
+                "is also specified in",
+            ),
+            (
+                none.clone(),
+                json!({"SELinuxContext": {"Type": "spc_t"}}),
+                "SELinuxContext is not supported",
+            ),
+            (
+                none.clone(),
+                json!({"Seccomp": {"Mode": "custom"}}),
+                "Seccomp: a seccomp profile must be",
+            ),
+            (
+                none.clone(),
+                json!({"Seccomp": {"Profile": "e30="}}),
+                "Seccomp: Profile is allowed only if",
+            ),
+            (
+                none.clone(),
+                json!({"AppArmor": {"Mode": "strict"}}),
+                "AppArmor.Mode: expected default",
+            ),
         ] {
-            let error = container::container(&wire(&labels, &privileges)).unwrap_err().to_string();
+            let error = container::container(&wire(&labels, &privileges))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(message), "{error}");
         }
     }

@@ -1,21 +1,23 @@
-//! Describes the rollouts of services and stacks. [`mesh_core::rollout`] makes the decisions.
+//! Describes the rollouts of services and stacks. [`mesh_core::status::rollout`] makes the decisions.
 
 use std::collections::BTreeSet;
 
 use mesh_api::mesh::{
     ReplicaProgress, Rollout as WireRollout, RolloutReason, RolloutState, StackRevision, StackStatus,
 };
-use mesh_core::label::START_GRACE;
-use mesh_core::object::{Revision, Service, TaskState, UpdateState};
-use mesh_core::port::{Protocol, PublishMode};
-use mesh_core::rollout::{Completion, FAILURES_MAX, Failure, Observer, Replicas, Rollout, State};
-use mesh_core::route::Scheme;
-use mesh_core::spec::{ServiceMode, ServiceSpec};
+use mesh_core::features::data;
+use mesh_core::status;
+use mesh_core::status::condition::{probably_serves, serves};
+use mesh_core::status::rollout::{Completion, FAILURES_MAX, Failure, Observer, Replicas, Rollout, State};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
+use mesh_model::label::START_GRACE;
+use mesh_model::object::{Revision, Service, TaskState, UpdateState};
+use mesh_model::spec::{ServiceMode, ServiceSpec};
+use mesh_model::time::Timestamp;
+use mesh_status::service::addresses;
+use mesh_status::task::error_text;
 
 use crate::service_status::{canary_reason, show_cause, show_failure};
-use crate::task::error_text;
 use crate::time_text;
 
 /// Converts the `rollout` of `service`, which `observer` has computed.
@@ -25,13 +27,18 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         State::Failed(Failure::Run(run)) => {
             (run.error.clone().unwrap_or_default(), run.cause.map(show_cause))
         }
-        _ => {
-            rollout.failed_task().and_then(|id| store.task(id)).map(|it| show_failure(it)).unwrap_or_default()
-        }
+        _ => rollout
+            .failed_task()
+            .and_then(|id| store.task(id))
+            .map(|it| show_failure(it))
+            .unwrap_or_default(),
     };
     let advice = "make it close its connections and exit on its stop signal, or use --init (`init: true` in a Compose \
                   file) if it ignores that signal";
     let killed = observer.killed(service.id);
+    let choices = store
+        .service_tasks(service.id)
+        .filter_map(|task| data::directory_choice(store, task));
     let mut shown = WireRollout {
         service: service.spec.name.to_string(),
         state: show_state(&rollout.state),
@@ -43,10 +50,14 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         is_rollback: rollout.is_rollback(),
         warnings: killed
             .map(|it| format!("warning: task {} was {}; {advice}", it.slot_name(), it.status.err))
+            .chain(choices.map(|it| format!("warning: {it}")))
             .collect(),
         ..WireRollout::default()
     };
-    if !matches!(rollout.state, State::Complete(Completion::Scheduled | Completion::NoEligibleNode)) {
+    if !matches!(
+        rollout.state,
+        State::Complete(Completion::Scheduled | Completion::NoEligibleNode)
+    ) {
         shown.progress = progress(rollout, service, observer);
         shown.notes = notes(rollout, service, store);
         shown.replicas = replicas(&rollout.replicas, store);
@@ -88,52 +99,79 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
         State::Monitoring | State::Held if let Some(reason) = canary => {
             (reason, "verify: The canary is held".to_owned())
         }
-        State::Monitoring | State::Held if is_paused => {
-            (Reason::Paused, "verify: All replicas run, but an earlier update is still paused".to_owned())
-        }
+        State::Monitoring | State::Held if is_paused => (
+            Reason::Paused,
+            "verify: All replicas run, but an earlier update is still paused".to_owned(),
+        ),
         State::Monitoring if rollout.update.is_some() => {
             return (None, "verify: All tasks are updated".to_owned());
         }
         State::Monitoring | State::Held | State::Complete(Completion::Running) => {
             return (None, "verify: Service converged".to_owned());
         }
-        State::Complete(Completion::Finished) => {
-            (Reason::Finished, "verify: Service has exited with status 0, and is not restarted".to_owned())
-        }
+        State::Complete(Completion::Finished) => (
+            Reason::Finished,
+            "verify: Service has exited with status 0, and is not restarted".to_owned(),
+        ),
         State::Complete(Completion::JobComplete) => (Reason::JobComplete, "job complete".to_owned()),
-        State::Complete(Completion::NoEligibleNode) => {
-            (Reason::NoEligibleNode, "verify: No node is eligible to run the service".to_owned())
-        }
+        State::Complete(Completion::NoEligibleNode) => (
+            Reason::NoEligibleNode,
+            "verify: No node is eligible to run the service".to_owned(),
+        ),
         State::Complete(Completion::Scheduled) => {
             let next = service
                 .schedule
                 .as_ref()
                 .and_then(|it| jiff::Timestamp::from_nanosecond(it.next_run?.0.into()).ok());
             let next = next.map_or("not scheduled".to_owned(), |at| at.to_string());
-            (Reason::Scheduled, format!("next run: {next}; `meshctl service run {name}` starts a run now"))
+            (
+                Reason::Scheduled,
+                format!("next run: {next}; `meshctl service run {name}` starts a run now"),
+            )
         }
         State::Failed(Failure::Paused(update)) => {
-            let what = if update.state == UpdateState::RollbackPaused { "rollback" } else { "update" };
-            (canary.unwrap_or(Reason::Paused), format!("service {what} paused: {}", update.message))
+            let what = if update.state == UpdateState::RollbackPaused {
+                "rollback"
+            } else {
+                "update"
+            };
+            (
+                canary.unwrap_or(Reason::Paused),
+                format!("service {what} paused: {}", update.message),
+            )
         }
         State::Failed(Failure::RolledBack(failure)) => {
             (Reason::RolledBack, format!("service rolled back {failure}"))
         }
-        State::Failed(Failure::Task(task)) => {
-            (Reason::TaskFailed, format!("task {} failed and will not be restarted", task.id))
-        }
+        State::Failed(Failure::Task(task)) => (
+            Reason::TaskFailed,
+            format!("task {} failed and will not be restarted", task.id),
+        ),
         State::Failed(Failure::NotListening(task, port)) => (
             Reason::NotListening,
-            format!("task {} keeps running, but does not listen on port {port}", task.id),
+            format!(
+                "task {} keeps running, but does not listen on port {port}",
+                task.id
+            ),
         ),
-        State::Failed(Failure::KeepsFailing) => {
-            (Reason::KeepsFailing, format!("tasks failed {FAILURES_MAX} times shortly after starting"))
-        }
+        State::Failed(Failure::KeepsFailing) => (
+            Reason::KeepsFailing,
+            format!("tasks failed {FAILURES_MAX} times shortly after starting"),
+        ),
+        State::Failed(Failure::NoEligibleNode) => (
+            Reason::NoEligibleNode,
+            "no node is eligible to run the service, so nothing serves its ports and routes; check its constraints \
+             with `meshctl service inspect --pretty`, and the nodes with `meshctl node ls`".to_owned(),
+        ),
         State::Failed(Failure::Dependency(awaited)) => {
-            let cause = store.dependency_cause(service, awaited).unwrap_or_else(|| "is not ready".to_owned());
+            let cause = status::dependency_cause(store, service, awaited)
+                .unwrap_or_else(|| "is not ready".to_owned());
             let other = &awaited.service;
             let effect = format!("existing tasks keep running, and new tasks start when {other} is ready");
-            (Reason::Dependency, format!("dependency {other} {cause}; {effect}"))
+            (
+                Reason::Dependency,
+                format!("dependency {other} {cause}; {effect}"),
+            )
         }
         State::Failed(Failure::Run(_)) => (Reason::RunFailed, "the run failed".to_owned()),
         State::Failed(Failure::Superseded) => (
@@ -146,7 +184,13 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
 
 /// Returns the counts, in the words of Docker's CLI.
 fn progress(rollout: &Rollout<'_>, service: &Service, observer: &Observer) -> Vec<String> {
-    let Replicas { done, total, stopping, ref all, .. } = rollout.replicas;
+    let Replicas {
+        done,
+        total,
+        stopping,
+        ref all,
+        ..
+    } = rollout.replicas;
     let plural = |count| if count == 1 { "" } else { "s" };
     let rollback = rollout.update.filter(|_| rollout.is_rollback());
     let mut lines = Vec::from_iter(rollback.map(|it| format!("rollback: {}", it.message)));
@@ -154,7 +198,10 @@ fn progress(rollout: &Rollout<'_>, service: &Service, observer: &Observer) -> Ve
         (None, true) => "job progress: waiting for tasks".to_owned(),
         (None, false) => "overall progress: waiting for new tasks".to_owned(),
         (Some(total), true) => {
-            format!("job progress: {done:>0$} out of {total} complete", total.to_string().len())
+            format!(
+                "job progress: {done:>0$} out of {total} complete",
+                total.to_string().len()
+            )
         }
         (Some(total), _) if rollback.is_some() => {
             format!("overall progress: rolling back update: {done} out of {total} tasks")
@@ -162,36 +209,74 @@ fn progress(rollout: &Rollout<'_>, service: &Service, observer: &Observer) -> Ve
         (Some(total), _) => format!("overall progress: {done} out of {total} tasks"),
     });
     if let ServiceMode::ReplicatedJob { max_concurrent, .. } = service.spec.mode {
-        let active = all.iter().filter(|it| !it.is_complete() && it.current.is_some()).count();
-        let limit = total.unwrap_or(0).saturating_sub(done).min(max_concurrent as usize);
+        let active = all
+            .iter()
+            .filter(|it| !it.has_finished() && it.current.is_some())
+            .count();
+        let limit = total
+            .unwrap_or(0)
+            .saturating_sub(done)
+            .min(max_concurrent as usize);
         lines.push(format!("active tasks: {active} out of {limit} tasks"));
     }
     if let Some(moved) = observer.moved {
-        let so_far = if service.rebalance.is_some() { " so far" } else { "" };
-        lines.push(format!("rebalance: {moved} task{} moved{so_far}", plural(moved as usize)));
+        let so_far = if service.rebalance.is_some() {
+            " so far"
+        } else {
+            ""
+        };
+        lines.push(format!(
+            "rebalance: {moved} task{} moved{so_far}",
+            plural(moved as usize)
+        ));
     }
     if stopping > 0 && total == Some(done) {
-        lines.push(format!("draining: waiting for {stopping} old task{} to stop", plural(stopping)));
+        lines.push(format!(
+            "draining: waiting for {stopping} old task{} to stop",
+            plural(stopping)
+        ));
     }
     lines
 }
 
 fn notes(rollout: &Rollout<'_>, service: &Service, store: &Store) -> Vec<String> {
-    let held = service.update.as_ref().filter(|it| it.is_held()).map(|it| it.message.clone());
-    let analysis = rollout.update.filter(|_| !rollout.is_rollback()).and_then(|it| it.analysis.as_ref());
+    let held = service
+        .update
+        .as_ref()
+        .filter(|it| it.is_held())
+        .map(|it| it.message.clone());
+    let analysis = rollout
+        .update
+        .filter(|_| !rollout.is_rollback())
+        .and_then(|it| it.analysis.as_ref());
     let canary = held.or(analysis.map(|it| format!("canary analysis {it}")));
     let mut tasks = rollout.replicas.all.iter().filter_map(|it| it.current);
     let is_unready = tasks.any(|it| it.status.state == TaskState::Starting && !it.status.err.is_empty());
-    let grace = service.spec.task.container.labels.get(START_GRACE).filter(|_| is_unready);
+    let grace = service
+        .spec
+        .task
+        .container
+        .labels
+        .get(START_GRACE)
+        .filter(|_| is_unready);
     let name = &service.spec.name;
-    let is_down =
-        service.update.is_some() && store.service_tasks(service.id).all(|it| !it.accepts_connections());
-    let outage = if is_down { "; no task is ready meanwhile, and you can roll back now" } else { "" };
+    let is_down = service.update.is_some()
+        && store
+            .service_tasks(service.id)
+            .all(|it| !probably_serves(store, it));
+    let outage = if is_down {
+        "; no task is ready meanwhile, and you can roll back now"
+    } else {
+        ""
+    };
     let health = grace.map(|it| {
         format!("startup: a task has at least {it} to become ready{outage}; see `meshctl logs {name}`")
     });
-    let awaited = rollout.awaited.as_ref().filter(|_| rollout.state == State::InProgress);
-    let dependency = awaited.map(|it| match store.dependency_cause(service, it) {
+    let awaited = rollout
+        .awaited
+        .as_ref()
+        .filter(|_| rollout.state == State::InProgress);
+    let dependency = awaited.map(|it| match status::dependency_cause(store, service, it) {
         Some(cause) => format!("dependency: {} {cause}", it.service),
         None => format!("dependency: waiting until {} is {}", it.service, it.condition),
     });
@@ -199,34 +284,53 @@ fn notes(rollout: &Rollout<'_>, service: &Service, store: &Store) -> Vec<String>
         .replicas
         .missing_listener(service)
         .map(|(_, port)| format!("not listening on port {port} yet"));
-    [canary, listener, health, dependency].into_iter().flatten().collect()
+    [canary, listener, health, dependency]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
     let total = replicas.total.unwrap_or(0).to_string();
-    let lines = replicas.all.iter().zip(1..).filter_map(|(it, position): (_, usize)| {
-        let task = it.current.or(it.waiting).or(it.ended)?;
-        let label = match task.node.filter(|_| task.slot == 0) {
-            Some(node) => format!("{:.12}", node.to_string()),
-            None => format!("{position:>0$}/{total}", total.len()),
-        };
-        // A task that is not running yet shows why its predecessor has ended.
-        let earlier = it
-            .ended
-            .filter(|it| task.status.state < TaskState::Running && it.spec_version == task.spec_version)
-            .map(|it| it.status.err.clone());
-        let error = Some(error_text(task, store)).filter(|it| !it.is_empty()).or(earlier).unwrap_or_default();
-        Some(ReplicaProgress { label, state: task.status.state.to_string(), error })
-    });
+    let lines = replicas
+        .all
+        .iter()
+        .zip(1..)
+        .filter_map(|(it, position): (_, usize)| {
+            let task = it.current.or(it.waiting).or(it.ended)?;
+            let label = match task.node.filter(|_| task.slot == 0) {
+                Some(node) => format!("{:.12}", node.to_string()),
+                None => format!("{position:>0$}/{total}", total.len()),
+            };
+            // A task that is not running yet shows why its predecessor has ended.
+            let earlier = it
+                .ended
+                .filter(|it| task.status.state < TaskState::Running && it.spec_version == task.spec_version)
+                .map(|it| it.status.err.clone());
+            let error = Some(error_text(task, store))
+                .filter(|it| !it.is_empty())
+                .or(earlier)
+                .unwrap_or_default();
+            Some(ReplicaProgress {
+                label,
+                state: task.status.state.to_string(),
+                error,
+                is_ready: it.current.is_some_and(|task| serves(store, task)),
+            })
+        });
     lines.collect()
 }
 
 /// Returns the history of `stack`, and the status of its current revision.
 pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestamp) -> StackStatus {
-    let Some(revision) = store.revisions(stack).next_back() else { return StackStatus::default() };
+    let Some(revision) = store.revisions(stack).next_back() else {
+        return StackStatus::default();
+    };
     let status = observer.stack_rollout(store, revision, now);
     let services = status.members.iter().map(|it| {
-        let shown = it.service.map(|service| show(&it.rollout, service, observer, store));
+        let shown = it
+            .service
+            .map(|service| show(&it.rollout, service, observer, store));
         WireRollout {
             revisions: it.running_revisions(store).into_iter().collect(),
             is_modified: it.is_modified(),
@@ -237,7 +341,10 @@ pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestam
     let state = show_state(&status.state);
     StackStatus {
         state,
-        reason: services.iter().find(|it| it.state == state).and_then(|it| it.reason),
+        reason: services
+            .iter()
+            .find(|it| it.state == state)
+            .and_then(|it| it.reason),
         services,
         revisions: store.revisions(stack).map(|it| show_revision(it)).collect(),
         addresses: status
@@ -276,31 +383,4 @@ fn show_revision(revision: &Revision) -> StackRevision {
         }),
         config_names: distinct(|spec| spec.task.container.configs.iter().map(|it| &it.name).collect()),
     }
-}
-
-/// Maximum number of published ports of one service that a stack's status lists.
-const PORTS_MAX: usize = 8;
-
-/// Returns the URLs and published ports of `service`, each after the service's name.
-pub fn addresses(service: &Service, store: &Store) -> Vec<String> {
-    let [http, https] = store.gateway_ports();
-    let suffix = |port, default| if port == default { String::new() } else { format!(":{port}") };
-    let routes = service.spec.routing().routes.iter().map(|it| match it.scheme {
-        Scheme::Http => format!("http://{}{}{}", it.host, suffix(http, 80), it.path.as_str()),
-        Scheme::Https | Scheme::Both => {
-            format!("https://{}{}{}", it.host, suffix(https, 443), it.path.as_str())
-        }
-    });
-    let ports = service.endpoint.ports.iter().take(PORTS_MAX).map(|it| {
-        let is_private =
-            service.spec.labels.parsed().is_loopback_only(it.published.get(), it.protocol == Protocol::Udp);
-        let nodes = if it.mode == PublishMode::Host { "the nodes of its tasks" } else { "every node" };
-        format!(
-            "{}{}/{} on {nodes}",
-            if is_private { "127.0.0.1:" } else { "port " },
-            it.published,
-            it.protocol
-        )
-    });
-    routes.chain(ports).map(|address| format!("{}: {address}", service.spec.name)).collect()
 }

@@ -9,18 +9,19 @@ use mesh_api::engine::service::{
     UpdateConfig as WireUpdate, VirtualIp,
 };
 use mesh_api::engine::{Version, is_empty_value};
-use mesh_core::Obstacle;
-use mesh_core::id::NetworkId;
-use mesh_core::label::Dependency;
-use mesh_core::name::{Name, is_alias};
-use mesh_core::object::{AllocatedPort, Service};
-use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{
+use mesh_core::status;
+use mesh_core::status::Obstacle;
+use mesh_core::store::Store;
+use mesh_model::id::NetworkId;
+use mesh_model::label::Dependency;
+use mesh_model::name::{Name, is_alias};
+use mesh_model::object::{AllocatedPort, Service};
+use mesh_model::port::{Port, Protocol, PublishMode, PublishedPort};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{
     DEFAULT_STOP_GRACE_PERIOD, EndpointMode, EndpointSpec, NetworkAttachment, RestartPolicy, ServiceSpec,
     Spelling, TaskSpec, UpdateConfig,
 };
-use mesh_core::store::Store;
 
 use super::ConvertError;
 use super::{
@@ -64,32 +65,46 @@ pub fn pinned_spec(
     }
     // As in Swarm, the API names networks by their IDs.
     let by_id = |wanted: &WireAttachment| match store.find_network(&wanted.target) {
-        Ok(found) if wanted.target != HOST_NETWORK => {
-            WireAttachment { target: found.id.to_string(), ..wanted.clone() }
-        }
+        Ok(found) if wanted.target != HOST_NETWORK => WireAttachment {
+            target: found.id.to_string(),
+            ..wanted.clone()
+        },
         _ => wanted.clone(),
     };
     let networks = Some(attachments(wire).iter().map(by_id).collect::<Vec<_>>()).filter(|it| !it.is_empty());
-    let mut written = WireSpec { mode: Some(mode::show(mode)), ..wire.clone() };
+    let mut written = WireSpec {
+        mode: Some(mode::show(mode)),
+        ..wire.clone()
+    };
     written.networks = networks.clone().filter(|_| wire.task_template.networks.is_none());
     written.task_template.networks = networks;
     spelling::fill_like_swarm(&mut written);
-    Ok(ServiceSpec { spelling: spelling::record(&show_canonical(&spec), &written), ..spec })
+    Ok(ServiceSpec {
+        spelling: spelling::record(&show_canonical(&spec), &written),
+        ..spec
+    })
 }
 
 /// Returns the networks in a request, from `TaskTemplate.Networks` or else from the deprecated `Networks`.
 fn attachments(wire: &WireSpec) -> &[WireAttachment] {
-    wire.task_template.networks.as_deref().or(wire.networks.as_deref()).unwrap_or_default()
+    wire.task_template
+        .networks
+        .as_deref()
+        .or(wire.networks.as_deref())
+        .unwrap_or_default()
 }
 
 /// Returns a warning for each network driver option in a request, because these options have no effect.
 pub fn warnings(wire: &WireSpec) -> impl Iterator<Item = String> {
-    attachments(wire).iter().flat_map(|wanted| wanted.driver_opts.keys()).map(|key| network::no_effect(key))
+    attachments(wire)
+        .iter()
+        .flat_map(|wanted| wanted.driver_opts.keys())
+        .map(|key| network::no_effect(key))
 }
 
 /// Parses an object name. Returns an error for `field` if the name is invalid.
 pub fn name(field: &str, text: &str) -> Result<Name, ConvertError> {
-    text.parse().map_err(|error: mesh_core::name::NameError| {
+    text.parse().map_err(|error: mesh_model::name::NameError| {
         ConvertError::field(field, format!("{:?}: {error}", error.text))
     })
 }
@@ -107,19 +122,38 @@ fn task(service: &WireSpec, store: &Store) -> Result<TaskSpec, ConvertError> {
     container.options.host_network = attachments.iter().any(|wanted| wanted.target == HOST_NETWORK);
     Ok(TaskSpec {
         container,
-        resources: wire.resources.as_ref().map(container::resources).transpose()?.unwrap_or_default(),
-        restart: wire.restart_policy.as_ref().map_or(Ok(RestartPolicy::default()), policy::restart)?,
-        placement: wire.placement.as_ref().map(placement::placement).transpose()?.unwrap_or_default(),
+        resources: wire
+            .resources
+            .as_ref()
+            .map(container::resources)
+            .transpose()?
+            .unwrap_or_default(),
+        restart: wire
+            .restart_policy
+            .as_ref()
+            .map_or(Ok(RestartPolicy::default()), policy::restart)?,
+        placement: wire
+            .placement
+            .as_ref()
+            .map(placement::placement)
+            .transpose()?
+            .unwrap_or_default(),
         networks: networks(attachments, store)?,
         force_update: wire.force_update,
     })
 }
 
 fn reject_unsupported(wire: &WireTask) -> Result<(), ConvertError> {
-    let raw = [("PluginSpec", &wire.plugin_spec), ("NetworkAttachmentSpec", &wire.network_attachment_spec)];
+    let raw = [
+        ("PluginSpec", &wire.plugin_spec),
+        ("NetworkAttachmentSpec", &wire.network_attachment_spec),
+    ];
     for (field, value) in raw {
         if value.as_ref().is_some_and(|value| !is_empty_value(value)) {
-            return Err(ConvertError::unsupported(format!("TaskTemplate.{field}"), "omit the field"));
+            return Err(ConvertError::unsupported(
+                format!("TaskTemplate.{field}"),
+                "omit the field",
+            ));
         }
     }
     if !matches!(wire.runtime.as_str(), "" | "container") {
@@ -169,7 +203,10 @@ fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachm
         match joined.iter_mut().find(|known| known.network == network.id) {
             Some(known) => known.aliases.extend(wanted.aliases.iter().cloned()),
             None => {
-                joined.push(NetworkAttachment { network: network.id, aliases: wanted.aliases.clone() });
+                joined.push(NetworkAttachment {
+                    network: network.id,
+                    aliases: wanted.aliases.clone(),
+                });
             }
         }
     }
@@ -177,7 +214,9 @@ fn networks(wire: &[WireAttachment], store: &Store) -> Result<Vec<NetworkAttachm
 }
 
 fn endpoint(wire: Option<&WireEndpoint>) -> Result<EndpointSpec, ConvertError> {
-    let Some(wire) = wire else { return Ok(EndpointSpec::default()) };
+    let Some(wire) = wire else {
+        return Ok(EndpointSpec::default());
+    };
     let mode = match wire.mode.as_str() {
         "" | "vip" => EndpointMode::Vip,
         "dnsrr" => EndpointMode::Dnsrr,
@@ -188,8 +227,12 @@ fn endpoint(wire: Option<&WireEndpoint>) -> Result<EndpointSpec, ConvertError> {
             ));
         }
     };
-    let ports: Vec<PublishedPort> =
-        wire.ports.iter().enumerate().map(|(at, wire)| port(at, wire)).collect::<Result<_, _>>()?;
+    let ports: Vec<PublishedPort> = wire
+        .ports
+        .iter()
+        .enumerate()
+        .map(|(at, wire)| port(at, wire))
+        .collect::<Result<_, _>>()?;
     let ingress = ports.iter().any(|port| port.mode == PublishMode::Ingress);
     if mode == EndpointMode::Dnsrr && ingress {
         return Err(ConvertError::field(
@@ -218,7 +261,10 @@ fn port(at: usize, wire: &PortConfig) -> Result<PublishedPort, ConvertError> {
             ));
         }
         other => {
-            return Err(ConvertError::field(field("Protocol"), format!("{other:?}: expected tcp or udp")));
+            return Err(ConvertError::field(
+                field("Protocol"),
+                format!("{other:?}: expected tcp or udp"),
+            ));
         }
     };
     let mode = match wire.publish_mode.as_str() {
@@ -235,7 +281,12 @@ fn port(at: usize, wire: &PortConfig) -> Result<PublishedPort, ConvertError> {
         0 => None,
         value => Some(number("PublishedPort", value)?),
     };
-    Ok(PublishedPort { published, target: number("TargetPort", wire.target_port)?, protocol, mode })
+    Ok(PublishedPort {
+        published,
+        target: number("TargetPort", wire.target_port)?,
+        protocol,
+        mode,
+    })
 }
 
 /// Converts a service to its API representation.
@@ -243,7 +294,9 @@ pub fn show(service: &Service, store: &Store) -> WireService {
     let spec = show_spec(&service.spec);
     WireService {
         id: service.id.to_string(),
-        version: Version { index: service.meta.version },
+        version: Version {
+            index: service.meta.version,
+        },
         created_at: time_text(service.meta.created_at),
         updated_at: time_text(service.meta.updated_at),
         endpoint: show_endpoint(service, &spec, store),
@@ -252,10 +305,21 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         update_status: service.update.as_ref().map(service_status::show_update),
         service_status: None,
         job_status: service.job.map(service_status::show_job),
-        schedule_status: service.schedule.as_ref().map(|it| service_status::show_schedule(it).into()),
+        schedule_status: service
+            .schedule
+            .as_ref()
+            .map(|it| service_status::show_schedule(it).into()),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,
-        image_digest: service.spec.task.container.image.split_once('@').unwrap_or_default().1.to_owned(),
+        image_digest: service
+            .spec
+            .task
+            .container
+            .image
+            .split_once('@')
+            .unwrap_or_default()
+            .1
+            .to_owned(),
         last_kill_index: 0,
     }
 }
@@ -263,45 +327,76 @@ pub fn show(service: &Service, store: &Store) -> WireService {
 /// Returns the reason why `service` cannot reach its desired state, if any, in its API representation.
 pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     let dependency = |awaited: Dependency, failed| WireObstacle::Dependency {
-        message: store.dependency_cause(service, &awaited),
+        message: status::dependency_cause(store, service, &awaited),
         condition: awaited.condition.to_string(),
         service: awaited.service,
         failed,
     };
-    Some(match store.obstacle(service)? {
+    Some(match status::obstacle(store, service)? {
         Obstacle::Waiting(awaited) => dependency(awaited, false),
         Obstacle::DependencyFailed(awaited) => dependency(awaited, true),
         Obstacle::TaskFailed(task) => {
             let (error, cause) = service_status::show_failure(task);
-            WireObstacle::TaskFailed { task_id: task.id.to_string(), error, cause }
+            WireObstacle::TaskFailed {
+                task_id: task.id.to_string(),
+                error,
+                cause,
+            }
         }
         Obstacle::NoEligibleNode => WireObstacle::NoEligibleNode,
     })
 }
 
 fn show_endpoint(service: &Service, written: &WireSpec, store: &Store) -> Endpoint {
-    let prefix =
-        |network: NetworkId| store.network(network).map_or(32, |network| network.subnet.prefix_len());
+    let prefix = |network: NetworkId| {
+        store
+            .network(network)
+            .map_or(32, |network| network.subnet.prefix_len())
+    };
     let vip = |(network, address): (&NetworkId, &std::net::IpAddr)| VirtualIp {
         network_id: network.to_string(),
         addr: format!("{address}/{}", prefix(*network)),
     };
     // The dataplane needs no VIP in the ingress network, but clients such as Prometheus skip a service without VIPs.
     // Report the network's gateway instead.
-    let is_published = service.endpoint.ports.iter().any(|port| port.mode == PublishMode::Ingress);
-    let ingress = store.ingress_network().filter(|_| is_published).map(|it| (&it.id, &it.gateway));
+    let is_published = service
+        .endpoint
+        .ports
+        .iter()
+        .any(|port| port.mode == PublishMode::Ingress);
+    let ingress = store
+        .ingress_network()
+        .filter(|_| is_published)
+        .map(|it| (&it.id, &it.gateway));
     // Only the client's own spec has the names of the ports.
     let named = |port: PortConfig| {
         let wanted = written.endpoint_spec.iter().flat_map(|it| &it.ports).find(|it| {
             (it.target_port, &it.protocol) == (port.target_port, &port.protocol)
                 && [0, port.published_port].contains(&it.published_port)
         });
-        PortConfig { name: wanted.map(|it| it.name.clone()).unwrap_or_default(), ..port }
+        PortConfig {
+            name: wanted.map(|it| it.name.clone()).unwrap_or_default(),
+            ..port
+        }
     };
     Endpoint {
-        spec: written.endpoint_spec.clone().unwrap_or_else(|| show_endpoint_spec(&service.spec.endpoint)),
-        ports: service.endpoint.ports.iter().copied().map(show_port).map(named).collect(),
-        virtual_ips: ingress.into_iter().chain(&service.endpoint.vips).map(vip).collect(),
+        spec: written
+            .endpoint_spec
+            .clone()
+            .unwrap_or_else(|| show_endpoint_spec(&service.spec.endpoint)),
+        ports: service
+            .endpoint
+            .ports
+            .iter()
+            .copied()
+            .map(show_port)
+            .map(named)
+            .collect(),
+        virtual_ips: ingress
+            .into_iter()
+            .chain(&service.endpoint.vips)
+            .map(vip)
+            .collect(),
     }
 }
 
@@ -329,11 +424,16 @@ pub fn show_canonical(spec: &ServiceSpec) -> WireSpec {
 /// Fills in the settings that the client has left at their defaults.
 pub fn insert_defaults(spec: &mut WireSpec) {
     if let Some(container) = &mut spec.task_template.container_spec {
-        container.stop_grace_period.get_or_insert(nanos(DEFAULT_STOP_GRACE_PERIOD));
+        container
+            .stop_grace_period
+            .get_or_insert(nanos(DEFAULT_STOP_GRACE_PERIOD));
         container.dns_config.get_or_insert_default();
     }
     let restart = RestartPolicy::default();
-    let policy = spec.task_template.restart_policy.get_or_insert_with(|| policy::show_restart(&restart));
+    let policy = spec
+        .task_template
+        .restart_policy
+        .get_or_insert_with(|| policy::show_restart(&restart));
     policy.delay.get_or_insert(nanos(restart.delay));
     spec.task_template.resources.get_or_insert_default();
     spec.task_template.placement.get_or_insert_default();
@@ -357,7 +457,10 @@ pub fn show_task(task: &TaskSpec) -> WireTask {
     };
     let mut networks: Vec<_> = task.networks.iter().map(attachment).collect();
     if task.container.options.host_network {
-        networks.push(WireAttachment { target: HOST_NETWORK.to_owned(), ..WireAttachment::default() });
+        networks.push(WireAttachment {
+            target: HOST_NETWORK.to_owned(),
+            ..WireAttachment::default()
+        });
     }
     WireTask {
         container_spec: Some(container::show(&task.container)),
@@ -382,7 +485,10 @@ fn show_endpoint_spec(spec: &EndpointSpec) -> WireEndpoint {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    WireEndpoint { mode: mode.to_owned(), ports: spec.ports.iter().map(port).collect() }
+    WireEndpoint {
+        mode: mode.to_owned(),
+        ports: spec.ports.iter().map(port).collect(),
+    }
 }
 
 /// Converts an allocated port to its API representation.
@@ -410,7 +516,7 @@ fn port_config(target: Port, protocol: Protocol, mode: PublishMode) -> PortConfi
 #[cfg(test)]
 mod tests {
     use mesh_api::decode::decode;
-    use mesh_core::spec::ServiceMode;
+    use mesh_model::spec::ServiceMode;
 
     use super::*;
 

@@ -1,17 +1,14 @@
-//! Converts a service's status: update, job and rebalance progress, and task counts.
+//! Converts a service's status: update, job and rebalance progress.
 
 use mesh_api::engine::Version;
 use mesh_api::engine::cron::{EndedRun, ScheduleStatus as WireSchedule};
 use mesh_api::engine::service::Rebalance as WireRebalance;
-use mesh_api::engine::service::{JobStatus as WireJob, ServiceStatus, UpdateStatus as WireUpdate};
+use mesh_api::engine::service::{JobStatus as WireJob, UpdateStatus as WireUpdate};
 use mesh_api::engine::task::TaskCause as WireCause;
 use mesh_api::mesh::RolloutReason;
-use mesh_core::object::{
-    CanaryStage, JobStatus, Rebalance, ScheduleStatus, Service, Task, TaskCause, TaskState, UpdateState,
-    UpdateStatus,
+use mesh_model::object::{
+    CanaryStage, JobStatus, Rebalance, ScheduleStatus, Task, TaskCause, TaskState, UpdateState, UpdateStatus,
 };
-use mesh_core::spec::ServiceMode;
-use mesh_core::store::Store;
 
 use super::time_text;
 
@@ -21,13 +18,24 @@ use super::time_text;
 /// would otherwise wait forever for it to finish.
 pub fn show_update(update: &UpdateStatus) -> WireUpdate {
     WireUpdate {
-        state: update_state_name(if update.is_held() { UpdateState::Paused } else { update.state })
-            .to_owned(),
+        state: update_state_name(if update.is_held() {
+            UpdateState::Paused
+        } else {
+            update.state
+        })
+        .to_owned(),
         started_at: Some(time_text(update.started_at)),
         completed_at: update.completed_at.map(time_text),
         message: update.message.clone(),
-        canary_analysis: update.analysis.as_ref().map(ToString::to_string).unwrap_or_default(),
-        canary_withdrawn: update.analysis.as_ref().is_some_and(|analysis| analysis.is_withdrawn()),
+        canary_analysis: update
+            .analysis
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        canary_withdrawn: update
+            .analysis
+            .as_ref()
+            .is_some_and(|analysis| analysis.is_withdrawn()),
         reason: canary_reason(update),
     }
 }
@@ -78,7 +86,10 @@ pub fn update_state_name(state: UpdateState) -> &'static str {
 
 /// Converts a job status to its API representation.
 pub fn show_job(job: JobStatus) -> WireJob {
-    WireJob { job_iteration: Version { index: job.iteration }, last_execution: time_text(job.last_execution) }
+    WireJob {
+        job_iteration: Version { index: job.iteration },
+        last_execution: time_text(job.last_execution),
+    }
 }
 
 /// Converts the state of a scheduled job to its API representation.
@@ -111,87 +122,12 @@ pub fn show_rebalance(rebalance: &Rebalance) -> WireRebalance {
     }
 }
 
-/// Counts a service's running, desired and completed tasks. For a job, only the latest iteration counts.
-///
-/// As in Docker, the desired count is `max_concurrent` for a replicated job and the number of unfinished tasks for a
-/// global job. Unlike in Docker, a global service or job also counts the eligible nodes that lack a task.
-pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
-    let run = service.job.map(|job| job.iteration);
-    let tasks = store.service_tasks(service.id);
-    let tasks = tasks.filter(|task| run.is_none() || task.job_iteration == run);
-    let tasks = tasks.filter(|task| !store.is_absent_global_task(task));
-    let is_lost = |task: &Task| task.status.state == TaskState::Running && store.down_node(task).is_some();
-    // Tasks on a node that is down are not counted as running, because their real state is unknown.
-    let state = |task: &Task| if is_lost(task) { TaskState::Orphaned } else { task.status.state };
-    let mut counts =
-        count(service.spec.mode, run.is_some(), tasks.map(|task| (state(task), task.desired_state)));
-    counts.desired_tasks += store.vacant_nodes(service) as u64;
-    if matches!(service.spec.mode, ServiceMode::Replicated { .. })
-        && counts.running_tasks < counts.desired_tasks
-    {
-        counts.completed_tasks = store.finished_replicas(service) as u64;
-    }
-    counts
-}
-
-/// Counts a service's running, desired and completed tasks. Each item of `tasks` is a task's observed state and desired
-/// state.
-fn count(mode: ServiceMode, job: bool, tasks: impl Iterator<Item = (TaskState, TaskState)>) -> ServiceStatus {
-    let mut counts = ServiceStatus::default();
-    for (state, desired) in tasks {
-        // `wanted` means that the task is not being shut down. The desired state `Complete` counts as wanted, because a
-        // job's tasks have that desired state while they run.
-        let wanted = desired <= TaskState::Complete;
-        let done = job && state == TaskState::Complete;
-        counts.running_tasks += u64::from(wanted && state == TaskState::Running);
-        counts.completed_tasks += u64::from(done);
-        counts.desired_tasks += u64::from(wanted && !done);
-    }
-    match mode {
-        ServiceMode::Replicated { replicas } => counts.desired_tasks = u64::from(replicas),
-        ServiceMode::ReplicatedJob { max_concurrent, .. } => {
-            counts.desired_tasks = u64::from(max_concurrent);
-        }
-        ServiceMode::Global | ServiceMode::GlobalJob => {}
-    }
-    counts
-}
-
 #[cfg(test)]
 mod tests {
-    use mesh_core::id::TaskId;
-    use mesh_core::time::Timestamp;
+    use mesh_model::id::TaskId;
+    use mesh_model::time::Timestamp;
 
     use super::*;
-
-    fn counted(mode: ServiceMode, tasks: &[(TaskState, TaskState)]) -> [u64; 3] {
-        let ServiceStatus { running_tasks, desired_tasks, completed_tasks } =
-            count(mode, mode.is_job(), tasks.iter().copied());
-        [running_tasks, desired_tasks, completed_tasks]
-    }
-
-    #[test]
-    fn tasks_that_are_shutting_down_are_not_counted_in_service_status() {
-        use TaskState::{Complete, Failed, Pending, Running, Shutdown};
-        let tasks = [
-            (Running, Running),
-            (Running, Shutdown),
-            (Failed, Shutdown),
-            (Complete, Running),
-            (Pending, Running),
-        ];
-        assert_eq!(counted(ServiceMode::Replicated { replicas: 7 }, &tasks), [1, 7, 0]);
-        assert_eq!(counted(ServiceMode::Global, &tasks), [1, 3, 0]);
-    }
-
-    #[test]
-    fn completed_job_tasks_are_not_counted_as_desired() {
-        use TaskState::{Complete, Failed, Pending, Running, Shutdown};
-        let tasks = [(Complete, Running), (Failed, Shutdown), (Running, Running), (Pending, Running)];
-        let job = ServiceMode::ReplicatedJob { max_concurrent: 4, total_completions: 9 };
-        assert_eq!(counted(job, &tasks), [1, 4, 1]);
-        assert_eq!(counted(ServiceMode::GlobalJob, &tasks), [1, 2, 1]);
-    }
 
     #[test]
     fn update_rebalance_and_job_statuses_serialize_to_api_format() {
@@ -223,7 +159,10 @@ mod tests {
             serde_json::to_value(show_rebalance(&rebalance)).unwrap(),
             serde_json::json!({"Parallelism": 2, "StartedAt": "1970-01-01T00:00:00Z", "Moving": 1, "Moved": 4})
         );
-        let job = JobStatus { iteration: 3, last_execution: Timestamp::ZERO };
+        let job = JobStatus {
+            iteration: 3,
+            last_execution: Timestamp::ZERO,
+        };
         assert_eq!(
             serde_json::to_value(show_job(job)).unwrap(),
             serde_json::json!({"JobIteration": {"Index": 3}, "LastExecution": "1970-01-01T00:00:00Z"})

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use mesh_api::engine::service::ServiceSpec;
-use mesh_core::spec::Spelling;
+use mesh_model::spec::Spelling;
 use serde_json::{Value, json};
 
 /// The keys that lead to a field, its canonical value and the client's value. `null` stands for an absent field.
@@ -15,7 +15,11 @@ type Entry = (Vec<String>, Value, Value);
 pub fn record(canonical: &ServiceSpec, written: &ServiceSpec) -> Spelling {
     let mut entries = Vec::new();
     compare(Vec::new(), &json!(canonical), &json!(written), &mut entries);
-    Spelling(if entries.is_empty() { String::new() } else { json!(entries).to_string() })
+    Spelling(if entries.is_empty() {
+        String::new()
+    } else {
+        json!(entries).to_string()
+    })
 }
 
 fn compare(path: Vec<String>, canonical: &Value, written: &Value, entries: &mut Vec<Entry>) {
@@ -23,7 +27,12 @@ fn compare(path: Vec<String>, canonical: &Value, written: &Value, entries: &mut 
         _ if canonical == written => {}
         (Value::Object(one), Value::Object(other)) => {
             for key in one.keys().chain(other.keys()).collect::<BTreeSet<_>>() {
-                compare(path.iter().chain([key]).cloned().collect(), &canonical[key], &written[key], entries);
+                compare(
+                    path.iter().chain([key]).cloned().collect(),
+                    &canonical[key],
+                    &written[key],
+                    entries,
+                );
             }
         }
         _ => entries.push((path, canonical.clone(), written.clone())),
@@ -31,7 +40,9 @@ fn compare(path: Vec<String>, canonical: &Value, written: &Value, entries: &mut 
 }
 
 pub fn apply(Spelling(text): &Spelling, canonical: ServiceSpec) -> ServiceSpec {
-    let Ok(entries) = serde_json::from_str::<Vec<Entry>>(text) else { return canonical };
+    let Ok(entries) = serde_json::from_str::<Vec<Entry>>(text) else {
+        return canonical;
+    };
     let mut spec = json!(canonical);
     for (mut path, meant, written) in entries {
         if let Some(key) = path.pop()
@@ -50,7 +61,12 @@ pub fn apply(Spelling(text): &Spelling, canonical: ServiceSpec) -> ServiceSpec {
 pub fn fill_like_swarm(spec: &mut ServiceSpec) {
     let fill = |text: &mut String, default: &str| text.push_str(if text.is_empty() { default } else { "" });
     fill(&mut spec.task_template.runtime, "container");
-    for mount in spec.task_template.container_spec.iter_mut().flat_map(|it| &mut it.mounts) {
+    for mount in spec
+        .task_template
+        .container_spec
+        .iter_mut()
+        .flat_map(|it| &mut it.mounts)
+    {
         fill(&mut mount.kind, "bind");
     }
     if let Some(policy) = &mut spec.task_template.restart_policy {

@@ -12,9 +12,10 @@ use mesh_api::engine::container_spec::{
 };
 use mesh_api::engine::is_empty_value;
 use mesh_api::engine::service::{ResourceAmount, Resources as WireResources};
-use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
-use mesh_core::spec::{ContainerSpec, HealthTest, Propagation, Resources};
+use mesh_model::port::{Port, Protocol, PublishMode, PublishedPort};
+use mesh_model::spec::{ContainerSpec, HealthTest, Propagation, Resources};
 use mesh_runtime::exec::TerminalSize;
+use mesh_runtime::task::{NetworkMode, NewContainer};
 use serde_json::{Value, json};
 
 use crate::{ConvertError, container, container_options, reject_nul};
@@ -25,38 +26,6 @@ const NAME_MAX: usize = 255;
 /// The error text for a container option that requires a Docker Engine.
 const NEEDS_ENGINE: &str =
     "this option needs a Docker Engine, which this node does not use; remove the option";
-
-/// A validated request to create a standalone container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewContainer {
-    /// The container's image, command and other settings. The values are used literally and are not rendered as
-    /// templates.
-    pub spec: ContainerSpec,
-    /// CPU, memory and process limits.
-    pub resources: Resources,
-    /// The networks to join.
-    pub network: NetworkMode,
-    /// Ports to publish on this node.
-    pub ports: Vec<PublishedPort>,
-    /// Sources of `-v` bind mounts. Docker creates them as directories if they do not exist.
-    pub bind_sources: Vec<String>,
-    /// Whether the container is removed when it exits.
-    pub auto_remove: bool,
-    /// The initial size of the container's terminal, if it has a terminal and the client has specified the size.
-    pub terminal_size: Option<TerminalSize>,
-}
-
-/// The network of a standalone container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NetworkMode {
-    /// The container has only a loopback interface.
-    None,
-    /// The node's network namespace.
-    Host,
-    /// The overlay networks to join, by name or ID, each with the container's DNS aliases in that network. If the list
-    /// is empty, the container can still publish ports and connect to destinations outside the cluster.
-    Overlays(Vec<(String, Vec<String>)>),
-}
 
 /// Validates a container name against Docker's naming rule and returns it without a leading slash.
 pub fn name(text: &str) -> Result<&str, ConvertError> {
@@ -90,11 +59,22 @@ pub fn new_container(body: &Value) -> Result<NewContainer, ConvertError> {
         let reason = format!("ports cannot be published in network mode {}", host.network_mode);
         return Err(ConvertError::field("HostConfig.PortBindings", reason));
     }
-    let binds: Vec<Mount> = host.binds.iter().map(|text| bind(text)).collect::<Result<_, _>>()?;
-    let bind_sources = binds.iter().filter(|it| it.kind == "bind").map(|it| it.source.clone()).collect();
+    let binds: Vec<Mount> = host
+        .binds
+        .iter()
+        .map(|text| bind(text))
+        .collect::<Result<_, _>>()?;
+    let bind_sources = binds
+        .iter()
+        .filter(|it| it.kind == "bind")
+        .map(|it| it.source.clone())
+        .collect();
     let mut spec = spec(&wire, binds).map_err(without_service_prefix)?;
     spec.options.host_network = network == NetworkMode::Host;
-    if let Some(name) = host.sysctls.keys().find(|name| spec.options.host_network && name.starts_with("net."))
+    if let Some(name) = host
+        .sysctls
+        .keys()
+        .find(|name| spec.options.host_network && name.starts_with("net."))
     {
         return Err(rule(format!(
             "sysctl {name} is not allowed in the host network, because it would change the node's own \
@@ -116,14 +96,19 @@ pub fn new_container(body: &Value) -> Result<NewContainer, ConvertError> {
 }
 
 fn rule(error: impl std::fmt::Display) -> ConvertError {
-    ConvertError::Rule { message: error.to_string() }
+    ConvertError::Rule {
+        message: error.to_string(),
+    }
 }
 
 /// Strips the prefixes `TaskTemplate.` and `ContainerSpec.` from an error's field path, because a container create
 /// request has no such fields.
 fn without_service_prefix(mut error: ConvertError) -> ConvertError {
     if let ConvertError::Field { field, .. } | ConvertError::Unsupported { field, .. } = &mut error {
-        *field = field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.").to_owned();
+        *field = field
+            .trim_start_matches("TaskTemplate.")
+            .trim_start_matches("ContainerSpec.")
+            .to_owned();
     }
     error
 }
@@ -154,7 +139,9 @@ fn spec(wire: &ContainerCreate, binds: Vec<Mount>) -> Result<ContainerSpec, Conv
         _ => (wire.entrypoint.clone(), wire.cmd.clone()),
     };
     let host_line = |entry: &String| {
-        entry.split_once(':').map_or_else(|| entry.clone(), |(name, address)| format!("{address} {name}"))
+        entry
+            .split_once(':')
+            .map_or_else(|| entry.clone(), |(name, address)| format!("{address} {name}"))
     };
     let mut spec = container::container(&WireContainer {
         image: wire.image.clone(),
@@ -184,15 +171,23 @@ fn spec(wire: &ContainerCreate, binds: Vec<Mount>) -> Result<ContainerSpec, Conv
     wire.env.iter().try_for_each(|entry| reject_nul("Env", entry))?;
     spec.env.clone_from(&wire.env);
     spec.stop_grace_period = wire.stop_timeout.map(Duration::from_secs);
-    if matches!(std::mem::replace(&mut spec.health.test, HealthTest::Disabled), HealthTest::Http { .. }) {
-        return Err(rule("only tasks have health checks; remove the label or use `meshctl service create`"));
+    if matches!(
+        std::mem::replace(&mut spec.health.test, HealthTest::Disabled),
+        HealthTest::Http { .. }
+    ) {
+        return Err(rule(
+            "only tasks have health checks; remove the label or use `meshctl service create`",
+        ));
     }
     // If the request specifies an image ID, use that ID unchanged. When `spec` was built above, the ID was treated as
     // an image name and the default tag was appended.
     if wire.image.len() >= 12 && wire.image.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         spec.image.clone_from(&wire.image);
     }
-    let log = LogDriver { name: host.log_config.kind.clone(), options: host.log_config.config.clone() };
+    let log = LogDriver {
+        name: host.log_config.kind.clone(),
+        options: host.log_config.config.clone(),
+    };
     spec.options.log_driver = container_options::log_driver(Some(&log))?;
     spec.options.privileged |= host.privileged;
     if host.shm_size != 0 {
@@ -209,18 +204,27 @@ fn resources(host: &CreateHostConfig) -> Result<Resources, ConvertError> {
         pids: host.pids_limit.max(0),
         ..ResourceAmount::default()
     };
-    container::resources(&WireResources { limits: Some(limits), ..WireResources::default() })
+    container::resources(&WireResources {
+        limits: Some(limits),
+        ..WireResources::default()
+    })
 }
 
 fn mounts(wire: &ContainerCreate, mut mounts: Vec<Mount>) -> Result<Vec<Mount>, ConvertError> {
     let host = &wire.host_config;
-    let at =
-        |kind: &str, target: &str| Mount { kind: kind.into(), target: target.into(), ..Mount::default() };
+    let at = |kind: &str, target: &str| Mount {
+        kind: kind.into(),
+        target: target.into(),
+        ..Mount::default()
+    };
     mounts.extend(host.mounts.iter().cloned());
     for (target, options) in &host.tmpfs {
         if !options.is_empty() {
             let reason = "use --mount type=tmpfs with tmpfs-size and tmpfs-mode";
-            return Err(ConvertError::unsupported(format!("the tmpfs option {options:?}"), reason));
+            return Err(ConvertError::unsupported(
+                format!("the tmpfs option {options:?}"),
+                reason,
+            ));
         }
         mounts.push(at("tmpfs", target));
     }
@@ -235,22 +239,37 @@ fn mounts(wire: &ContainerCreate, mut mounts: Vec<Mount>) -> Result<Vec<Mount>, 
 /// Parses `SOURCE:TARGET[:OPTIONS]`. An absolute source is a path, and any other source is a volume's name.
 fn bind(text: &str) -> Result<Mount, ConvertError> {
     let invalid = |reason: &str| ConvertError::field("HostConfig.Binds", format!("{text:?}: {reason}"));
-    let (source, rest) = text.split_once(':').ok_or_else(|| invalid("expected SOURCE:TARGET"))?;
+    let (source, rest) = text
+        .split_once(':')
+        .ok_or_else(|| invalid("expected SOURCE:TARGET"))?;
     let (target, options) = rest.split_once(':').unwrap_or((rest, "rw"));
     let kind = if source.starts_with('/') { "bind" } else { "volume" };
-    let mut mount =
-        Mount { kind: kind.into(), source: source.into(), target: target.into(), ..Mount::default() };
+    let mut mount = Mount {
+        kind: kind.into(),
+        source: source.into(),
+        target: target.into(),
+        ..Mount::default()
+    };
     for option in options.split(',') {
         match option {
             "ro" | "rw" => mount.read_only = option == "ro",
             "nocopy" => {
-                mount.volume_options = Some(VolumeOptions { no_copy: true, ..VolumeOptions::default() });
+                mount.volume_options = Some(VolumeOptions {
+                    no_copy: true,
+                    ..VolumeOptions::default()
+                });
             }
             _ if Propagation::ALL.iter().any(|known| known.as_str() == option) => {
-                mount.bind_options =
-                    Some(BindOptions { propagation: option.into(), ..BindOptions::default() });
+                mount.bind_options = Some(BindOptions {
+                    propagation: option.into(),
+                    ..BindOptions::default()
+                });
             }
-            _ => return Err(invalid(&format!("the option {option:?} is not supported; remove it"))),
+            _ => {
+                return Err(invalid(&format!(
+                    "the option {option:?} is not supported; remove it"
+                )));
+            }
         }
     }
     Ok(mount)
@@ -259,29 +278,43 @@ fn bind(text: &str) -> Result<Mount, ConvertError> {
 fn network(wire: &ContainerCreate) -> Result<NetworkMode, ConvertError> {
     let mode = wire.host_config.network_mode.as_str();
     if mode.starts_with("container:") {
-        return Err(ConvertError::unsupported(format!("the network mode {mode}"), NEEDS_ENGINE));
+        return Err(ConvertError::unsupported(
+            format!("the network mode {mode}"),
+            NEEDS_ENGINE,
+        ));
     }
     let endpoints = &wire.networking_config.endpoints_config;
-    let others = endpoints.keys().map(String::as_str).filter(|network| *network != mode);
+    let others = endpoints
+        .keys()
+        .map(String::as_str)
+        .filter(|network| *network != mode);
     let mut overlays = Vec::new();
     for network in [mode].into_iter().chain(others) {
         let field = format!("NetworkingConfig.EndpointsConfig[{network}].");
-        let given = endpoints.get(network).filter(|given| !given.is_null()).cloned().unwrap_or(json!({}));
+        let given = endpoints
+            .get(network)
+            .filter(|given| !given.is_null())
+            .cloned()
+            .unwrap_or(json!({}));
         reject_unknown(&field, &given, &json!(EndpointConfig::default()))?;
         let EndpointConfig { aliases } = decode_value(given).map_err(rule)?;
         if matches!(network, "host" | "none") && network != mode {
-            return Err(rule(format!("the network mode {network} cannot be combined with other networks")));
+            return Err(rule(format!(
+                "the network mode {network} cannot be combined with other networks"
+            )));
         }
         if !matches!(network, "" | "default" | "bridge" | "host" | "none") {
             overlays.push((network.to_owned(), aliases));
         } else if !aliases.is_empty() {
-            return Err(rule("network-scoped aliases are only supported for user-defined networks"));
+            return Err(rule(
+                "network-scoped aliases are only supported for user-defined networks",
+            ));
         }
     }
     match mode {
-        "host" | "none" if !overlays.is_empty() => {
-            Err(rule(format!("the network mode {mode} cannot be combined with other networks")))
-        }
+        "host" | "none" if !overlays.is_empty() => Err(rule(format!(
+            "the network mode {mode} cannot be combined with other networks"
+        ))),
         "host" => Ok(NetworkMode::Host),
         "none" => Ok(NetworkMode::None),
         _ => Ok(NetworkMode::Overlays(overlays)),
@@ -299,7 +332,12 @@ fn ports(host: &CreateHostConfig) -> Result<Vec<PublishedPort>, ConvertError> {
         let (target, protocol) = match port.split_once('/').unwrap_or((port, "tcp")) {
             (target, "tcp") => (number(target)?, Protocol::Tcp),
             (target, "udp") => (number(target)?, Protocol::Udp),
-            _ => return Err(ConvertError::unsupported(&field, "only TCP and UDP ports can be published")),
+            _ => {
+                return Err(ConvertError::unsupported(
+                    &field,
+                    "only TCP and UDP ports can be published",
+                ));
+            }
         };
         for binding in bindings.iter().flatten() {
             if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0" | "::") {
@@ -308,7 +346,12 @@ fn ports(host: &CreateHostConfig) -> Result<Vec<PublishedPort>, ConvertError> {
             }
             let published = Some(binding.host_port.as_str()).filter(|text| !matches!(*text, "" | "0"));
             let published = published.map(number).transpose()?;
-            ports.push(PublishedPort { published, target, protocol, mode: PublishMode::Host });
+            ports.push(PublishedPort {
+                published,
+                target,
+                protocol,
+                mode: PublishMode::Host,
+            });
         }
     }
     Ok(ports)
@@ -343,12 +386,25 @@ mod tests {
         .unwrap();
         assert_eq!(new.spec.env, ["FORMAT={{.Name}}"]);
         assert_eq!((new.spec.command.len(), new.spec.args.len()), (3, 0));
-        let mounts: Vec<_> = new.spec.options.mounts.iter().map(|it| (&*it.target, it.read_only)).collect();
+        let mounts: Vec<_> = new
+            .spec
+            .options
+            .mounts
+            .iter()
+            .map(|it| (&*it.target, it.read_only))
+            .collect();
         assert_eq!(mounts, [("/data", true), ("/logs", false), ("/cache", false)]);
         assert_eq!(new.bind_sources, ["/srv/db"]);
-        let networks = vec![("front".to_owned(), vec![]), ("back".to_owned(), vec!["db".to_owned()])];
+        let networks = vec![
+            ("front".to_owned(), vec![]),
+            ("back".to_owned(), vec!["db".to_owned()]),
+        ];
         assert_eq!(new.network, NetworkMode::Overlays(networks));
-        let ports: Vec<_> = new.ports.iter().map(|it| (it.published.map(Port::get), it.protocol)).collect();
+        let ports: Vec<_> = new
+            .ports
+            .iter()
+            .map(|it| (it.published.map(Port::get), it.protocol))
+            .collect();
         assert_eq!(ports, [(None, Protocol::Udp), (Some(8080), Protocol::Tcp)]);
     }
 
@@ -357,19 +413,40 @@ mod tests {
         let host = |config: Value| json!({"HostConfig": config});
         let static_address = json!({"app": {"IPAMConfig": {"IPv4Address": "10.0.0.9"}}});
         for (body, expected) in [
-            (json!({"Domainname": "example.org"}), "Domainname is not supported"),
-            (json!({"Healthcheck": {"Test": ["CMD", "true"]}}), "Healthcheck is not supported"),
+            (
+                json!({"Domainname": "example.org"}),
+                "Domainname is not supported",
+            ),
+            (
+                json!({"Healthcheck": {"Test": ["CMD", "true"]}}),
+                "Healthcheck is not supported",
+            ),
             (json!({"WorkingDir": "relative"}), "invalid value for Dir"),
-            (json!({"hostconfig": {"pidmode": "host"}}), "HostConfig.pidmode is not supported"),
+            (
+                json!({"hostconfig": {"pidmode": "host"}}),
+                "HostConfig.pidmode is not supported",
+            ),
             (
                 json!({"NetworkingConfig": {"EndpointsConfig": static_address}}),
                 "[app].IPAMConfig is not supported",
             ),
-            (host(json!({"RestartPolicy": {"Name": "always"}})), "RestartPolicy is not supported"),
-            (host(json!({"NetworkMode": "container:db"})), "container:db is not supported"),
+            (
+                host(json!({"RestartPolicy": {"Name": "always"}})),
+                "RestartPolicy is not supported",
+            ),
+            (
+                host(json!({"NetworkMode": "container:db"})),
+                "container:db is not supported",
+            ),
             (host(json!({"Binds": ["/a:/b:Z"]})), "\"Z\" is not supported"),
-            (host(json!({"PortBindings": {"80": [{"HostIp": "127.0.0.1"}]}})), "HostIp is not supported"),
-            (host(json!({"NetworkMode": "none", "PortBindings": {"80": [{}]}})), "cannot be published"),
+            (
+                host(json!({"PortBindings": {"80": [{"HostIp": "127.0.0.1"}]}})),
+                "HostIp is not supported",
+            ),
+            (
+                host(json!({"NetworkMode": "none", "PortBindings": {"80": [{}]}})),
+                "cannot be published",
+            ),
         ] {
             let message = convert(body).unwrap_err();
             assert!(message.contains(expected), "{message}");
@@ -387,7 +464,10 @@ mod tests {
     #[test]
     fn container_is_rejected_if_it_sets_swappiness_or_conflicting_network_options() {
         for (host, endpoints) in [
-            (json!({"NetworkMode": "host", "Sysctls": {"net.ipv4.ip_forward": "0"}}), json!({})),
+            (
+                json!({"NetworkMode": "host", "Sysctls": {"net.ipv4.ip_forward": "0"}}),
+                json!({}),
+            ),
             (json!({"MemorySwappiness": 0}), json!({})),
             (json!({"NetworkMode": "app"}), json!({"host": {}})),
         ] {
@@ -398,6 +478,12 @@ mod tests {
 
     #[test]
     fn default_tag_is_not_appended_to_image_id() {
-        assert_eq!(new_container(&json!({"Image": "3f2a1b3f2a1b"})).unwrap().spec.image, "3f2a1b3f2a1b");
+        assert_eq!(
+            new_container(&json!({"Image": "3f2a1b3f2a1b"}))
+                .unwrap()
+                .spec
+                .image,
+            "3f2a1b3f2a1b"
+        );
     }
 }

@@ -3,8 +3,8 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use mesh_api::engine::swarm::TlsInfo;
-use mesh_core::object::Cluster;
 use mesh_identity::{RootCertificate, TrustBundle};
+use mesh_model::object::Cluster;
 
 /// The cluster's root certificates, parsed once so that they can be reused for a list of nodes.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +24,11 @@ impl TrustRoots {
         // the bundle's raw text without issuer details.
         let bundle = TrustBundle::from_pem(&cluster.trust);
         let trusted = bundle.map_or_else(|_| Vec::new(), |bundle| bundle.roots().cloned().collect());
-        Self { text: cluster.trust.clone(), trusted, signer: cluster.signer }
+        Self {
+            text: cluster.trust.clone(),
+            trusted,
+            signer: cluster.signer,
+        }
     }
 
     /// Returns whether the cluster's root CA is being rotated.
@@ -35,24 +39,35 @@ impl TrustRoots {
     /// Returns the cluster's `TLSInfo`. It holds the root certificate that all nodes trust, and identifies the CA that
     /// signs new node certificates.
     pub fn cluster_tls_info(&self) -> TlsInfo {
-        let root = self.trusted.first().map_or(self.text.as_str(), RootCertificate::pem);
-        TlsInfo { trust_root: root.to_owned(), ..self.issued_by(self.signer) }
+        let root = self
+            .trusted
+            .first()
+            .map_or(self.text.as_str(), RootCertificate::pem);
+        TlsInfo {
+            trust_root: root.to_owned(),
+            ..self.issued_by(self.signer)
+        }
     }
 
     /// Returns a node's `TLSInfo`: all trusted roots, and the node's issuer. `issuer` is the SHA-256 digest of the root
     /// that signed the node's certificate.
     pub fn node_tls_info(&self, issuer: [u8; 32]) -> TlsInfo {
         let roots: String = self.trusted.iter().map(RootCertificate::pem).collect();
-        TlsInfo { trust_root: roots, ..self.issued_by(issuer) }
+        TlsInfo {
+            trust_root: roots,
+            ..self.issued_by(issuer)
+        }
     }
 
     fn issued_by(&self, digest: [u8; 32]) -> TlsInfo {
         let signer = self.trusted.iter().find(|root| root.digest().0 == digest);
-        signer.and_then(|root| root.issuer().ok()).map_or_else(TlsInfo::default, |issuer| TlsInfo {
-            trust_root: String::new(),
-            cert_issuer_subject: BASE64.encode(issuer.subject),
-            cert_issuer_public_key: BASE64.encode(issuer.public_key),
-        })
+        signer
+            .and_then(|root| root.issuer().ok())
+            .map_or_else(TlsInfo::default, |issuer| TlsInfo {
+                trust_root: String::new(),
+                cert_issuer_subject: BASE64.encode(issuer.subject),
+                cert_issuer_public_key: BASE64.encode(issuer.public_key),
+            })
     }
 }
 
@@ -60,10 +75,10 @@ impl TrustRoots {
 mod tests {
     use std::time::{Duration, SystemTime};
 
-    use mesh_core::id::ClusterId;
-    use mesh_core::secret::SecretString;
-    use mesh_core::spec::ClusterSpec;
     use mesh_identity::CertificateAuthority;
+    use mesh_model::id::ClusterId;
+    use mesh_model::secret::SecretString;
+    use mesh_model::spec::ClusterSpec;
 
     use super::*;
 
@@ -75,7 +90,7 @@ mod tests {
     fn cluster(trust: String, signer: [u8; 32]) -> Cluster {
         Cluster {
             id: ClusterId::from_bits(9),
-            meta: mesh_core::object::Meta::default(),
+            meta: mesh_model::object::Meta::default(),
             spec: ClusterSpec::default(),
             trust,
             signer,
@@ -87,10 +102,11 @@ mod tests {
             version: 1,
             next_vni: 4096,
             ipv6_seed: [0; 24],
+            former_pins: Vec::new(),
             users: None,
             https: None,
-            monitoring: mesh_core::object::Monitoring::default(),
-            encryption: mesh_core::encryption::Stage::Off,
+            monitoring: mesh_model::object::Monitoring::default(),
+            encryption: mesh_model::encryption::Stage::Off,
         }
     }
 

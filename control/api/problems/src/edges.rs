@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mesh_api::status::Severity::{Advice, Critical, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
-use mesh_core::route::Scheme;
-use mesh_core::spec::ServiceMode;
+use mesh_core::status::condition::probably_serves;
 use mesh_core::store::Store;
+use mesh_model::route::Scheme;
+use mesh_model::spec::ServiceMode;
 use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Party};
 use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
-use crate::{Facts, nodes, replicas};
+use crate::{Facts, nodes, routes};
 
 /// Lengths of the two shorter periods, in seconds. With the minute, they show whether the failures continue.
 const RECENT_SECS: u64 = 10;
@@ -70,26 +71,39 @@ pub struct Outcomes {
 pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
     let [recent, half, minute]: [BTreeMap<_, _>; 3] = [RECENT_SECS, HALF_SECS, MINUTE_SECS].map(|seconds| {
         let reports = history.report(now, Some(seconds), |_| true).edges.into_iter();
-        reports.map(|it| (it.edge.clone(), Outcomes::of(&it.edge, &it.counts, it.is_http))).collect()
+        reports
+            .map(|it| (it.edge.clone(), Outcomes::of(&it.edge, &it.counts, it.is_http)))
+            .collect()
     });
     let outcomes = |EdgeReport { edge, is_http, .. }| EdgeOutcomes {
         minute: minute.get(&edge).copied().unwrap_or_default(),
         half: half.get(&edge).copied().unwrap_or_default(),
         recent: recent.get(&edge).copied().unwrap_or_default(),
-        hour: edge.target.service().map(|_| Minutes::of(history, now, &edge)).unwrap_or_default(),
+        hour: edge
+            .target
+            .service()
+            .map(|_| Minutes::of(history, now, &edge))
+            .unwrap_or_default(),
         is_http,
         edge,
     };
     let is_wanted = |edge: &Edge| edge.target.service().is_some() || minute.contains_key(edge);
-    history.report(now, Some(HISTORY_SECS), is_wanted).edges.into_iter().map(outcomes).collect()
+    history
+        .report(now, Some(HISTORY_SECS), is_wanted)
+        .edges
+        .into_iter()
+        .map(outcomes)
+        .collect()
 }
 
 impl Minutes {
     fn of(history: &History, now: u64, edge: &Edge) -> Self {
         let mut minutes = Self::default();
         for ((start, is_http), counts) in history.minutes_of(now, edge) {
-            let (age, outcomes) =
-                (now.saturating_sub(start) / MINUTE_SECS, Outcomes::of(edge, &counts, is_http));
+            let (age, outcomes) = (
+                now.saturating_sub(start) / MINUTE_SECS,
+                Outcomes::of(edge, &counts, is_http),
+            );
             let has_failed = outcomes.server_errors > 0
                 || outcomes.refused > 0
                 || (counts.proxied > 0 && counts.aborted > 0);
@@ -105,12 +119,22 @@ impl Outcomes {
         let [responses @ .., server_errors] = counts.responses;
         let responses = responses.into_iter().fold(0, u64::saturating_add);
         // Anyone on the internet can be denied, or leave a handshake unfinished.
-        let own = |count| if matches!(edge.caller, Party::Outside | Party::Route(_)) { 0 } else { count };
+        let own = |count| {
+            if matches!(edge.caller, Party::Outside | Party::Route(_)) {
+                0
+            } else {
+                count
+            }
+        };
         // A client of a working server also gives up now and then, as with long polling.
         let abandoned = if responses == 0 { counts.abandoned } else { 0 };
         let given_up = counts.aborted.saturating_add(abandoned);
         Self {
-            succeeded: if is_http { responses } else { counts.opened.saturating_sub(given_up) },
+            succeeded: if is_http {
+                responses
+            } else {
+                counts.opened.saturating_sub(given_up)
+            },
             server_errors,
             refused: counts.refused,
             unanswered: own(counts.unanswered).saturating_add(given_up),
@@ -127,7 +151,9 @@ impl Outcomes {
     }
 
     fn failed(self) -> u64 {
-        self.server_errors.saturating_add(self.refused).saturating_add(self.unanswered)
+        self.server_errors
+            .saturating_add(self.refused)
+            .saturating_add(self.unanswered)
     }
 
     fn total(self) -> u64 {
@@ -151,11 +177,23 @@ impl EdgeOutcomes {
     /// are advice if nothing has succeeded for an hour. A change of either service may have repaired the edge, so earlier
     /// failures do not count.
     fn broken(&self, facts: &Facts) -> Option<Finding> {
-        let (Edge { caller, target, port, .. }, store) = (&self.edge, &facts.store);
+        let (
+            Edge {
+                caller, target, port, ..
+            },
+            store,
+        ) = (&self.edge, &facts.store);
         let changed_at = |party: &Party| {
             let service = store.service_by_name(party.service()?)?;
-            let serving = store.service_tasks(service.id).filter(|task| replicas::serves(store, task));
-            Some(serving.filter_map(|task| task.running_at).max()?.max(service.meta.updated_at))
+            let serving = store
+                .service_tasks(service.id)
+                .filter(|task| probably_serves(store, task));
+            Some(
+                serving
+                    .filter_map(|task| task.running_at)
+                    .max()?
+                    .max(service.meta.updated_at),
+            )
         };
         let changed_at = changed_at(target)?.max(changed_at(caller).unwrap_or_default());
         let unchanged = facts.now.since(changed_at).as_secs().min(HISTORY_SECS) / MINUTE_SECS;
@@ -175,7 +213,10 @@ impl EdgeOutcomes {
                 self.next_command(facts)
             };
             let problem = Problem::new(Kind::RequestsFailing, severity, cause, next);
-            Finding { explains_others: is_certain, ..problem.of(SubjectKind::Service.named(target)).into() }
+            Finding {
+                explains_others: is_certain,
+                ..problem.of(SubjectKind::Service.named(target)).into()
+            }
         })
     }
 
@@ -194,22 +235,41 @@ impl EdgeOutcomes {
     /// Returns the command that checks the edge's path step by step.
     fn next_command(&self, facts: &Facts) -> String {
         let store = &facts.store;
-        let Edge { caller, target, port, udp } = &self.edge;
+        let Edge {
+            caller,
+            target,
+            port,
+            udp,
+        } = &self.edge;
         match (caller, target.to_string().split(',').next()) {
             (Party::Service(caller), Some(name)) if *port == 0 => {
                 format!("meshctl dns query --from {caller}.1 {name}")
             }
             (Party::Service(caller), Some(host)) => {
-                format!("meshctl explain {caller} {host}:{port}{}", if *udp { "/udp" } else { "" })
+                format!(
+                    "meshctl explain {caller} {host}:{port}{}",
+                    if *udp { "/udp" } else { "" }
+                )
             }
             (Party::Route(route), _) if let Some(url) = route_url(store, route) => {
                 format!("meshctl explain {url}")
             }
             (Party::Outside, Some(name)) if let Some(published) = published_port(store, name, *port) => {
                 let key = (name.to_owned(), *port);
-                let is_ipv4_only = facts.reports.values().flatten().any(|it| it.ipv4_only.contains(&key));
-                let client = if is_ipv4_only { EXAMPLE_IPV6_CLIENT } else { EXAMPLE_CLIENT };
-                format!("meshctl explain {client} {name}:{published}{}", if *udp { "/udp" } else { "" })
+                let is_ipv4_only = facts
+                    .reports
+                    .values()
+                    .flatten()
+                    .any(|it| it.ipv4_only.contains(&key));
+                let client = if is_ipv4_only {
+                    EXAMPLE_IPV6_CLIENT
+                } else {
+                    EXAMPLE_CLIENT
+                };
+                format!(
+                    "meshctl explain {client} {name}:{published}{}",
+                    if *udp { "/udp" } else { "" }
+                )
             }
             _ => format!("meshctl flow ls --since 5m --filter port={port}"),
         }
@@ -217,34 +277,62 @@ impl EdgeOutcomes {
 
     fn denied(&self, facts: &Facts) -> Finding {
         // Blocking an application's calls to the outside is a common purpose of a policy.
-        let severity = if self.edge.target.service().is_some() { Warning } else { Advice };
-        let cause = format!("network policy denied {} attempts in the last minute", self.minute.denied);
+        let severity = if self.edge.target.service().is_some() {
+            Warning
+        } else {
+            Advice
+        };
+        let cause = format!(
+            "network policy denied {} attempts in the last minute",
+            self.minute.denied
+        );
         let problem = Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command(facts))
             .of(self.subject());
-        Finding { explains_others: severity > Advice, ..problem.into() }
+        Finding {
+            explains_others: severity > Advice,
+            ..problem.into()
+        }
     }
 
     /// Returns the finding for a failing edge. Its subject is the target, if that is a service.
     fn failing(&self, facts: &Facts) -> Finding {
-        let (Edge { caller, target, port, .. }, minute) = (&self.edge, self.minute);
+        let (
+            Edge {
+                caller, target, port, ..
+            },
+            minute,
+        ) = (&self.edge, self.minute);
         let kinds = [
             ("status 5xx", minute.server_errors),
             ("refused", minute.refused),
             ("no response", minute.unanswered),
         ];
-        let kinds: Vec<_> =
-            kinds.iter().filter(|it| it.1 > 0).map(|(name, count)| format!("{name}: {count}")).collect();
+        let kinds: Vec<_> = kinds
+            .iter()
+            .filter(|it| it.1 > 0)
+            .map(|(name, count)| format!("{name}: {count}"))
+            .collect();
         let share = format!("{} of {}", minute.failed(), minute.total());
         let (subject, what) = match target {
-            Party::Service(name) => {
-                (SubjectKind::Service.named(name), format!("attempts from {caller} to port {port}"))
-            }
-            _ => (self.subject(), if *port == 0 { "DNS queries" } else { "attempts" }.to_owned()),
+            Party::Service(name) => (
+                SubjectKind::Service.named(name),
+                format!("attempts from {caller} to port {port}"),
+            ),
+            _ => (
+                self.subject(),
+                if *port == 0 { "DNS queries" } else { "attempts" }.to_owned(),
+            ),
         };
         let cause = format!("{share} {what} failed in the last minute ({})", kinds.join(", "));
-        let service = target.service().and_then(|name| facts.store.service_by_name(name));
+        let service = target
+            .service()
+            .and_then(|name| facts.store.service_by_name(name));
         let is_stopped = service.is_some_and(|it| it.spec.mode == ServiceMode::Replicated { replicas: 0 });
-        let cause = if is_stopped { format!("is scaled to 0, and {cause}") } else { cause };
+        let cause = if is_stopped {
+            format!("is scaled to 0, and {cause}")
+        } else {
+            cause
+        };
         let next = match target {
             Party::Service(name) if is_stopped => format!("meshctl service scale {name}=1"),
             Party::Service(name) if minute.server_errors > 0 => {
@@ -252,9 +340,16 @@ impl EdgeOutcomes {
             }
             _ => self.next_command(facts),
         };
-        let now = if self.recent.total() > 0 { self.recent } else { minute };
-        let severity =
-            if target.service().is_some() && now.failed() >= now.succeeded { Critical } else { Warning };
+        let now = if self.recent.total() > 0 {
+            self.recent
+        } else {
+            minute
+        };
+        let severity = if target.service().is_some() && now.failed() >= now.succeeded {
+            Critical
+        } else {
+            Warning
+        };
         Finding::cause(Problem::new(Kind::RequestsFailing, severity, cause, next).of(subject))
     }
 }
@@ -265,7 +360,11 @@ fn route_url(store: &Store, name: &str) -> Option<String> {
     let route = routes.find(|it| Party::route(&it.to_string()) == Party::Route(name.to_owned()))?;
     Some(format!(
         "{}://{}",
-        if route.scheme == Scheme::Http { "http" } else { "https" },
+        if route.scheme == Scheme::Http {
+            "http"
+        } else {
+            "https"
+        },
         name.replace('*', "any")
     ))
 }
@@ -284,11 +383,16 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
         _ => party.is_valid(),
     };
     let mut edges = BTreeMap::<&Edge, EdgeOutcomes>::new();
-    for (node, report) in
-        facts.reports.iter().filter_map(|(node, report)| Some((*node, report.as_ref().ok()?)))
+    for (node, report) in facts
+        .reports
+        .iter()
+        .filter_map(|(node, report)| Some((*node, report.as_ref().ok()?)))
     {
-        let local: BTreeSet<_> =
-            facts.store.node_tasks(node).map(|task| task.service_name.as_str()).collect();
+        let local: BTreeSet<_> = facts
+            .store
+            .node_tasks(node)
+            .map(|task| task.service_name.as_str())
+            .collect();
         let is_local = |party: &Party| party.service().is_some_and(|name| local.contains(name));
         let is_plausible = |Edge { caller, target, .. }: &Edge| {
             is_known(caller)
@@ -304,7 +408,10 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
                 sum.hour.succeeded |= part.hour.succeeded;
                 sum.hour.failed |= part.hour.failed;
             };
-            edges.entry(&part.edge).and_modify(add).or_insert_with(|| part.clone());
+            edges
+                .entry(&part.edge)
+                .and_modify(add)
+                .or_insert_with(|| part.clone());
         }
     }
     edges.into_values().collect()
@@ -313,8 +420,13 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
 /// Returns the nodes that should run a task of the service `name`.
 fn nodes_of(store: &Store, name: &str) -> BTreeSet<Subject> {
     let service = store.service_by_name(name);
-    let tasks = service.into_iter().flat_map(|it| store.service_tasks(it.id)).filter(|it| it.should_run());
-    tasks.filter_map(|task| Some(nodes::subject(store.node(task.node?)?))).collect()
+    let tasks = service
+        .into_iter()
+        .flat_map(|it| store.service_tasks(it.id))
+        .filter(|it| it.should_run());
+    tasks
+        .filter_map(|task| Some(nodes::subject(store.node(task.node?)?)))
+        .collect()
 }
 
 /// The calls that one service makes.
@@ -343,15 +455,23 @@ fn failing_calls<'a>(calls: &'a BTreeMap<Subject, Calls>, service: &'a Subject) 
 pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
     let mut calls = BTreeMap::<Subject, Calls>::new();
     let (mut edges, mut counts) = (merged(facts), BTreeMap::<_, usize>::new());
+    let upstream_causes = routes::upstream_causes(&facts.store);
     // The calls to services come first, so that the limit applies to the outside destinations.
     edges.sort_by_key(|it| it.edge.target.service().is_none());
     for it in edges {
         let denied = it.is_failing(|it| it.denied).then(|| it.denied(facts));
-        let failing =
-            if it.is_failing(Outcomes::failed) { Some(it.failing(facts)) } else { it.broken(facts) };
+        let failing = if it.is_failing(Outcomes::failed) {
+            Some(it.failing(facts))
+        } else {
+            it.broken(facts)
+        };
+        let upstream = upstream_causes.get(&it.edge.caller).into_iter().flatten();
+        let failing = failing.map(|finding| finding.caused_by(upstream.cloned()));
         // Advice has its own limit, so that it cannot hide an outage.
         let has_room = |finding: &Finding| {
-            let count = counts.entry((it.owner(), finding.problem.severity == Advice)).or_default();
+            let count = counts
+                .entry((it.owner(), finding.problem.severity == Advice))
+                .or_default();
             *count += 1;
             *count <= CALLER_EDGES_MAX
         };
@@ -359,13 +479,22 @@ pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
         let [caller, target] =
             [&it.edge.caller, &it.edge.target].map(|it| Some(SubjectKind::Service.named(it.service()?)));
         if let Some(own) = caller.map(|caller| calls.entry(caller).or_default()) {
-            own.failing
-                .extend(found.iter().filter(|it| it.explains_others).map(|it| it.problem.subject.clone()));
+            own.failing.extend(
+                found
+                    .iter()
+                    .filter(|it| it.explains_others)
+                    .map(|it| it.problem.subject.clone()),
+            );
             own.unmeasured.extend(target.filter(|_| !it.is_http));
         }
         findings.extend(found);
     }
-    let is_symptom = |kind| matches!(kind, Kind::RequestsFailing | Kind::ServiceUnhealthy | Kind::JobFailed);
+    let is_symptom = |kind| {
+        matches!(
+            kind,
+            Kind::RequestsFailing | Kind::ServiceUnhealthy | Kind::JobFailed
+        )
+    };
     for Finding { problem, causes, .. } in findings.iter_mut().filter(|it| is_symptom(it.problem.kind)) {
         let is_traffic = problem.kind == Kind::RequestsFailing;
         causes.extend(is_traffic.then(|| problem.subject.clone()));

@@ -23,14 +23,22 @@ pub struct Finding {
 
 impl From<Problem> for Finding {
     fn from(problem: Problem) -> Self {
-        Self { problem, causes: Vec::new(), explains_others: false, needs_cause: false }
+        Self {
+            problem,
+            causes: Vec::new(),
+            explains_others: false,
+            needs_cause: false,
+        }
     }
 }
 
 impl Finding {
     /// Creates a finding that can explain other findings.
     pub fn cause(problem: Problem) -> Self {
-        Self { explains_others: true, ..problem.into() }
+        Self {
+            explains_others: true,
+            ..problem.into()
+        }
     }
 
     pub fn caused_by(mut self, causes: impl IntoIterator<Item = Subject>) -> Self {
@@ -42,8 +50,13 @@ impl Finding {
 /// Returns the findings that nothing explains, each with those that it explains directly or indirectly. Findings with the
 /// same kind and subject are one problem.
 pub fn group(mut findings: Vec<Finding>) -> Vec<Problem> {
-    findings
-        .sort_by_cached_key(|it| (it.problem.kind, it.problem.subject.clone(), Reverse(it.problem.severity)));
+    findings.sort_by_cached_key(|it| {
+        (
+            it.problem.kind,
+            it.problem.subject.clone(),
+            Reverse(it.problem.severity),
+        )
+    });
     let roots = loop {
         let roots = roots(&findings);
         let mut is_root = roots.iter().enumerate().map(|(index, root)| index == *root);
@@ -53,8 +66,10 @@ pub fn group(mut findings: Vec<Finding>) -> Vec<Problem> {
         }
     };
     let mut groups = BTreeMap::<usize, Problem>::new();
-    let (heads, rest): (Vec<_>, Vec<_>) =
-        findings.into_iter().enumerate().partition(|(index, _)| roots[*index] == *index);
+    let (heads, rest): (Vec<_>, Vec<_>) = findings
+        .into_iter()
+        .enumerate()
+        .partition(|(index, _)| roots[*index] == *index);
     for (index, finding) in heads {
         groups.insert(index, sanitized(finding.problem));
     }
@@ -84,10 +99,19 @@ fn roots(findings: &[Finding]) -> Vec<usize> {
     };
     for (index, finding) in findings.iter().enumerate() {
         let identity = |it: &Finding| (it.problem.kind, it.problem.subject.clone());
-        let twin = index.checked_sub(1).filter(|it| identity(&findings[*it]) == identity(finding));
-        let causes = finding.causes.iter().filter_map(|subject| explainers.get(subject).copied());
+        let twin = index
+            .checked_sub(1)
+            .filter(|it| identity(&findings[*it]) == identity(finding));
+        let causes = finding
+            .causes
+            .iter()
+            .filter_map(|subject| explainers.get(subject).copied());
         // Services that call each other must not form a cycle.
-        if let Some(parent) = twin.into_iter().chain(causes).find(|it| root(&parents, *it) != index) {
+        if let Some(parent) = twin
+            .into_iter()
+            .chain(causes)
+            .find(|it| root(&parents, *it) != index)
+        {
             parents[index] = root(&parents, parent);
         }
     }
@@ -96,10 +120,22 @@ fn roots(findings: &[Finding]) -> Vec<usize> {
 
 /// Bounds the texts of `problem`, which can come from a task or a worker, and replaces their control characters.
 fn sanitized(mut problem: Problem) -> Problem {
-    for text in [&mut problem.subject.name, &mut problem.cause, &mut problem.detail, &mut problem.next] {
-        *text = printable(text).chars().filter(|it| !is_layout(*it)).take(TEXT_MAX).collect();
+    for text in [
+        &mut problem.subject.name,
+        &mut problem.cause,
+        &mut problem.detail,
+        &mut problem.next,
+    ] {
+        *text = printable(text)
+            .chars()
+            .filter(|it| !is_layout(*it))
+            .take(TEXT_MAX)
+            .collect();
     }
-    Problem { consequences: Vec::new(), ..problem }
+    Problem {
+        consequences: Vec::new(),
+        ..problem
+    }
 }
 
 /// Returns whether `character` is a Unicode separator of lines, or changes the direction of the text.

@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 
 use mesh_api::status::Severity::Advice;
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
-use mesh_convert::task::error_text;
-use mesh_convert::time_text;
-use mesh_core::id::Entropy;
-use mesh_core::object::{Node, NodeState, Service, Task, TaskState};
+use mesh_core::features::data::Piece;
+use mesh_core::features::{data, gateway};
+use mesh_core::status;
+use mesh_core::status::condition::probably_serves;
 use mesh_core::store::Store;
+use mesh_model::id::Entropy;
+use mesh_model::object::{Item, Node, NodeState, Service, Task, TaskState};
+use mesh_status::task::error_text;
+use mesh_status::time_text;
 
-use crate::{Facts, backups, nodes, replicas, services};
+use crate::{Facts, backups, nodes, services};
 
 const NEXT: &str = "see docs/operations/high-availability.md";
 
@@ -19,8 +23,9 @@ const NEXT: &str = "see docs/operations/high-availability.md";
 ///
 /// The leader's orchestrator and scheduler run once for each node, on a copy of the store.
 pub fn node_losses(facts: &Facts, entropy: &mut dyn Entropy) -> Vec<Problem> {
-    let mut up: Vec<_> =
-        nodes::members(&facts.store).filter(|it| it.status.state != NodeState::Down).collect();
+    let mut up: Vec<_> = nodes::members(&facts.store)
+        .filter(|it| it.status.state != NodeState::Down)
+        .collect();
     up.sort_by_key(|node| &node.description.hostname);
     if let ([node], 1) = (&up[..], nodes::members(&facts.store).count()) {
         let data = match &only_copies(&facts.store, node)[..] {
@@ -33,11 +38,18 @@ pub fn node_losses(facts: &Facts, entropy: &mut dyn Entropy) -> Vec<Problem> {
     }
     let advice = |node: &Node| {
         let consequences = effects(facts, node, entropy);
-        let is_unsaved = |it: &Problem| it.kind == Kind::NoBackup && it.subject.kind == SubjectKind::Volume;
-        let next = if consequences.iter().any(is_unsaved) { backups::first_step(&facts.store) } else { NEXT };
+        let is_unsaved = |it: &Problem| it.kind == Kind::NoBackup;
+        let next = if consequences.iter().any(is_unsaved) {
+            backups::first_step(&facts.store)
+        } else {
+            NEXT
+        };
         let problem =
             Problem::new(Kind::NodeLoss, Advice, "if this node is lost", next).of(nodes::subject(node));
-        (!consequences.is_empty()).then_some(Problem { consequences, ..problem })
+        (!consequences.is_empty()).then_some(Problem {
+            consequences,
+            ..problem
+        })
     };
     up.into_iter().filter_map(advice).collect()
 }
@@ -49,20 +61,26 @@ fn effect(kind: Kind, subject: Subject, cause: impl Into<String>) -> Problem {
 fn effects(facts: &Facts, node: &Node, entropy: &mut dyn Entropy) -> Vec<Problem> {
     let (before, mut found) = (&facts.store, Vec::new());
     let keeps_quorum = keeps_quorum(facts, node);
-    let mut after = before.with_lost_node(node);
+    let mut after = status::with_lost_node(before, node);
     if keeps_quorum {
-        after = after.after_scheduling(facts.now, entropy);
+        after = status::after_scheduling(&after, facts.now, entropy);
     } else {
         let cause =
             "loses its quorum: tasks on other nodes keep running, but nothing can be changed or replaced";
         found.push(effect(Kind::Quorum, Subject::default(), cause));
     }
     if before.has_gateway()
-        && before.gateway_nodes().all(|it| it.id == node.id || it.status.state.is_down_or_left())
+        && gateway::gateway_nodes(before).all(|it| it.id == node.id || it.status.state.is_down_or_left())
     {
-        found.push(effect(Kind::Route, Subject::default(), "no other node serves the routes"));
+        found.push(effect(
+            Kind::Route,
+            Subject::default(),
+            "no other node serves the routes",
+        ));
     }
-    let mut affected: Vec<_> = services::visible(before).filter(|it| runs_on(before, it, node)).collect();
+    let mut affected: Vec<_> = services::visible(before)
+        .filter(|it| runs_on(before, it, node))
+        .collect();
     affected.sort_by_key(|it| &it.spec.name);
     for service in affected {
         let cause = outcome(&after, service, keeps_quorum);
@@ -73,36 +91,50 @@ fn effects(facts: &Facts, node: &Node, entropy: &mut dyn Entropy) -> Vec<Problem
 }
 
 fn keeps_quorum(facts: &Facts, lost: &Node) -> bool {
-    let managers: Vec<_> =
-        nodes::members(&facts.store).filter_map(|it| Some((it.id, it.manager.as_ref()?))).collect();
-    let is_reachable = |id| facts.reachable_managers.as_ref().is_some_and(|it| it.contains(&id));
-    managers.iter().filter(|(id, it)| *id != lost.id && is_reachable(it.raft_id)).count() > managers.len() / 2
+    let managers: Vec<_> = nodes::members(&facts.store)
+        .filter_map(|it| Some((it.id, it.manager.as_ref()?)))
+        .collect();
+    let is_reachable = |id| {
+        facts
+            .reachable_managers
+            .as_ref()
+            .is_some_and(|it| it.contains(&id))
+    };
+    managers
+        .iter()
+        .filter(|(id, it)| *id != lost.id && is_reachable(it.raft_id))
+        .count()
+        > managers.len() / 2
 }
 
 fn runs_on(store: &Store, service: &Service, node: &Node) -> bool {
-    let is_there = |task: &Task| task.node == Some(node.id) && replicas::serves(store, task);
+    let is_there = |task: &Task| task.node == Some(node.id) && probably_serves(store, task);
     !service.spec.mode.is_job() && store.service_tasks(service.id).any(|task| is_there(task))
 }
 
 /// Describes what remains of `service` in the store `after` the loss. Returns `None` if the service recovers.
 fn outcome(after: &Store, service: &Service, keeps_quorum: bool) -> Option<String> {
-    let live = || after.service_tasks(service.id).filter(|it| it.should_run() && !it.status.state.is_final());
+    let live = || {
+        after
+            .service_tasks(service.id)
+            .filter(|it| it.should_run() && !it.status.state.is_final())
+    };
     let is_placed = |task: &Task| {
         task.is_on_node()
             && after.down_node(task).is_none()
-            && (task.status.state == TaskState::Running || after.task_obstacle(task).is_none())
+            && (task.status.state == TaskState::Running || data::task_obstacle(after, task).is_none())
     };
     let placed: BTreeSet<_> = live().filter(|it| is_placed(it)).map(|it| it.slot).collect();
     let missing: Vec<_> = live().filter(|it| !placed.contains(&it.slot)).collect();
     let task = missing.iter().max_by_key(|it| it.meta.created_version)?;
-    let reason = match after.task_obstacle(task) {
+    let reason = match data::task_obstacle(after, task) {
         Some((volume, _)) => format!("volume {volume} is on the node"),
-        None if after.directory_pin(task).is_some() => {
+        None if data::directory_pin(after, task).is_some() => {
             "its bind-mounted directories are on the node".to_owned()
         }
         None if service.spec.mode.is_global() => "no other node is eligible".to_owned(),
         None if !keeps_quorum => "no manager can replace its tasks".to_owned(),
-        None if after.down_node(task).is_some() && !after.waits_for_node_recovery(task) => {
+        None if after.down_node(task).is_some() && !status::waits_for_node_recovery(after, task) => {
             "its restart policy allows no replacement".to_owned()
         }
         None => error_text(task, after),
@@ -116,25 +148,39 @@ fn outcome(after: &Store, service: &Service, keeps_quorum: bool) -> Option<Strin
 
 /// Returns the volumes and directories in use whose only current copy is on `node`.
 fn only_copies(store: &Store, node: &Node) -> Vec<Problem> {
-    let tasks = || store.node_tasks(node.id).filter(|it| it.should_run() && !it.status.state.is_final());
-    let mut volumes: BTreeSet<_> = store.volumes_at_risk(node.id).into_iter().collect();
-    volumes
-        .extend(tasks().flat_map(|it| &it.volumes).filter(|it| store.cluster_volume(it).is_none()).cloned());
-    let volumes = volumes.into_iter().map(|name| {
-        let subject = SubjectKind::Volume.named(&name);
-        match store.saved_at(&name, Some(node.id)) {
+    let live = store
+        .node_tasks(node.id)
+        .filter(|it| it.should_run() && !it.status.state.is_final());
+    let mut in_use: BTreeSet<_> = data::data_at_risk(store, node.id).into_iter().collect();
+    in_use.extend(
+        live.flat_map(|it| &it.volumes)
+            .filter(|it| store.cluster_volume(it).is_none())
+            .cloned(),
+    );
+    let describe = |piece: Piece| {
+        let place = piece
+            .item
+            .place()
+            .filter(|it| piece.node == Some(node.id) && in_use.contains(*it))?;
+        let (subject, what) = match (&piece.item, &piece.anonymous_target) {
+            (Item::Volume { .. }, None) => (SubjectKind::Volume.named(place), String::new()),
+            (_, Some(target)) => (
+                SubjectKind::Service.named(piece.services.first()?),
+                format!("the anonymous volume {target} "),
+            ),
+            _ => (
+                SubjectKind::Service.named(piece.services.first()?),
+                format!("the directory {place} "),
+            ),
+        };
+        Some(match piece.saved_at.map(time_text) {
             Some(at) => effect(
                 Kind::Volume,
                 subject,
-                format!("has no other copy than its backup of {}", time_text(at)),
+                format!("{what}has no other copy than its backup of {at}"),
             ),
-            None => effect(Kind::NoBackup, subject, "has no other copy"),
-        }
-    });
-    let directories = tasks().filter_map(|task| {
-        let cause =
-            format!("the directory {} has no other copy", store.directory_pin(task)?.paths.join(", "));
-        Some(effect(Kind::NoBackup, SubjectKind::Service.named(&task.service_name), cause))
-    });
-    volumes.chain(directories).collect()
+            None => effect(Kind::NoBackup, subject, format!("{what}has no other copy")),
+        })
+    };
+    data::inventory(store).into_iter().filter_map(describe).collect()
 }

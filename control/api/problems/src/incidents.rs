@@ -2,15 +2,16 @@
 //!
 //! The [`Incident`]s are in the store, so that a new leader continues with them. An incident is marked as reported only
 //! after the webhook has accepted it, so a change of the leader can repeat a message but cannot lose one.
+//! [`crate::ledger`] holds them while the store cannot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_api::human::human_duration;
 use mesh_api::status::{Problem, ProblemKind, Severity};
-use mesh_convert::time_text;
-use mesh_core::object::{Incident, Monitoring};
-use mesh_core::time::Timestamp;
+use mesh_model::object::{Incident, Monitoring};
+use mesh_model::time::Timestamp;
+use mesh_status::time_text;
 
 /// Time for which a problem must be present in every check before it becomes an incident. With a check every
 /// 10 seconds, that is four checks.
@@ -51,12 +52,17 @@ fn key(problem: &Problem) -> String {
 }
 
 fn open<'a>(monitoring: &'a Monitoring, key: &str) -> Option<&'a Incident> {
-    monitoring.incidents.iter().find(|it| it.key == key && it.ended_at.is_none())
+    monitoring
+        .incidents
+        .iter()
+        .find(|it| it.key == key && it.ended_at.is_none())
 }
 
 /// Returns the problems that can become incidents. A webhook cannot be notified of its own failure.
 fn reportable(problems: &[Problem]) -> impl Iterator<Item = &Problem> {
-    problems.iter().filter(|it| it.kind != ProblemKind::Webhook && it.severity > Severity::Advice)
+    problems
+        .iter()
+        .filter(|it| it.kind != ProblemKind::Webhook && it.severity > Severity::Advice)
 }
 
 impl Tracker {
@@ -65,12 +71,18 @@ impl Tracker {
         let since = |problem: &Problem| {
             let key = key(problem);
             let seen = self.present.get(&key).map(|it| it.since);
-            let since = open(monitoring, &key).map(|it| it.started_at).or(seen).unwrap_or(now);
+            let since = open(monitoring, &key)
+                .map(|it| it.started_at)
+                .or(seen)
+                .unwrap_or(now);
             time_text(Timestamp(since.0 - since.0 % 1_000_000_000))
         };
         for problem in problems {
             problem.since = since(problem);
-            problem.consequences.iter_mut().for_each(|it| it.since = since(it));
+            problem
+                .consequences
+                .iter_mut()
+                .for_each(|it| it.since = since(it));
         }
     }
 
@@ -85,7 +97,10 @@ impl Tracker {
                 let unexplained_since =
                     is_unexplained.then(|| before.and_then(|it| it.unexplained_since).unwrap_or(now));
                 let since = before.map_or(now, |it| it.since);
-                self.present.entry(key).or_insert(Sighting { since, unexplained_since });
+                self.present.entry(key).or_insert(Sighting {
+                    since,
+                    unexplained_since,
+                });
             }
         }
         let earlier = std::mem::take(&mut self.absent_since);
@@ -93,7 +108,8 @@ impl Tracker {
             let overflows =
                 key == OVERFLOW && reportable(problems).any(|it| open(monitoring, &self::key(it)).is_none());
             if !overflows && !may_continue(key, problems) {
-                self.absent_since.insert(key.clone(), earlier.get(key).copied().unwrap_or(now));
+                self.absent_since
+                    .insert(key.clone(), earlier.get(key).copied().unwrap_or(now));
             }
         }
     }
@@ -103,15 +119,22 @@ impl Tracker {
     pub fn advance(&self, problems: &[Problem], monitoring: &Monitoring, now: Timestamp) -> Monitoring {
         let mut incidents = monitoring.incidents.clone();
         for incident in incidents.iter_mut().filter(|it| it.ended_at.is_none()) {
-            incident.ended_at =
-                self.absent_since.get(&incident.key).copied().filter(|at| now.since(*at) >= END_DELAY);
+            incident.ended_at = self
+                .absent_since
+                .get(&incident.key)
+                .copied()
+                .filter(|at| now.since(*at) >= END_DELAY);
             incident.is_reported &= incident.ended_at.is_none();
         }
         incidents.retain(|it| it.ended_at.is_none() || monitoring.webhook.is_some());
         for problem in reportable(problems) {
             let key = key(problem);
-            let Some(sighting) = self.present.get(&key) else { continue };
-            let has_lasted = sighting.unexplained_since.is_some_and(|at| now.since(at) >= START_DELAY);
+            let Some(sighting) = self.present.get(&key) else {
+                continue;
+            };
+            let has_lasted = sighting
+                .unexplained_since
+                .is_some_and(|at| now.since(at) >= START_DELAY);
             let has_news = self.has_new_consequence(problem, &incidents, now);
             let new = Incident {
                 key,
@@ -122,45 +145,70 @@ impl Tracker {
                 is_reported: false,
                 consequences: notable(problem).map(self::key).collect(),
             };
-            match incidents.iter_mut().find(|it| it.key == new.key && it.ended_at.is_none()) {
+            match incidents
+                .iter_mut()
+                .find(|it| it.key == new.key && it.ended_at.is_none())
+            {
                 Some(known) if has_news || (has_lasted && new.is_critical && !known.is_critical) => {
-                    *known = Incident { started_at: known.started_at, ..new };
+                    *known = Incident {
+                        started_at: known.started_at,
+                        ..new
+                    };
                 }
                 None if has_news || has_lasted => add(&mut incidents, new, now),
                 _ => {}
             }
         }
-        Monitoring { incidents, ..monitoring.clone() }
+        Monitoring {
+            incidents,
+            ..monitoring.clone()
+        }
     }
 
     /// Returns whether `problem` has a lasting consequence that no open incident covers. A cause that is already known,
     /// or that keeps changing, must not hide a further outage.
     fn has_new_consequence(&self, problem: &Problem, incidents: &[Incident], now: Timestamp) -> bool {
-        let has_lasted =
-            |key: &String| self.present.get(key).is_some_and(|it| now.since(it.since) >= START_DELAY);
-        notable(problem).map(key).any(|key| has_lasted(&key) && !is_covered(&key, incidents))
+        let has_lasted = |key: &String| {
+            self.present
+                .get(key)
+                .is_some_and(|it| now.since(it.since) >= START_DELAY)
+        };
+        notable(problem)
+            .map(key)
+            .any(|key| has_lasted(&key) && !is_covered(&key, incidents))
     }
 }
 
 /// Returns the consequences of `problem` that are outages of their own, the critical ones first. Failing requests only
 /// spread an outage.
 fn notable(problem: &Problem) -> impl Iterator<Item = &Problem> {
-    let is_outage =
-        |kind| matches!(kind, ProblemKind::ServiceUnhealthy | ProblemKind::JobFailed | ProblemKind::Route);
+    let is_outage = |kind| {
+        matches!(
+            kind,
+            ProblemKind::ServiceUnhealthy | ProblemKind::JobFailed | ProblemKind::Route
+        )
+    };
     let of = move |severity| {
-        problem.consequences.iter().filter(move |it| it.severity == severity && is_outage(it.kind))
+        problem
+            .consequences
+            .iter()
+            .filter(move |it| it.severity == severity && is_outage(it.kind))
     };
     of(Severity::Critical).chain(of(Severity::Warning)).take(KEYS_MAX)
 }
 
 fn is_covered(key: &String, incidents: &[Incident]) -> bool {
-    incidents.iter().any(|it| it.ended_at.is_none() && (it.key == *key || it.consequences.contains(key)))
+    incidents
+        .iter()
+        .any(|it| it.ended_at.is_none() && (it.key == *key || it.consequences.contains(key)))
 }
 
 /// Returns whether the problem with `key` is among `problems`, or cannot be checked because its node does not respond.
 fn may_continue(key: &str, problems: &[Problem]) -> bool {
-    let mut broken =
-        problems.iter().flat_map(Problem::with_consequences).filter(|it| it.severity > Severity::Advice);
+    let mut broken = problems
+        .iter()
+        .flat_map(Problem::with_consequences)
+        .filter(|it| it.severity > Severity::Advice);
     broken.any(|it| {
         let is_silent = matches!(it.kind, ProblemKind::NodeDown | ProblemKind::NodeUnreachable);
         self::key(it) == key || (is_silent && key.starts_with(&format!("{}: ", it.subject)))
@@ -172,7 +220,9 @@ fn may_continue(key: &str, problems: &[Problem]) -> bool {
 fn add(incidents: &mut Vec<Incident>, new: Incident, now: Timestamp) {
     let counts = |it: &Incident| it.key != OVERFLOW;
     if incidents.iter().filter(|it| counts(it)).count() >= INCIDENTS_MAX {
-        let ended = incidents.iter().position(|it| counts(it) && it.ended_at.is_some());
+        let ended = incidents
+            .iter()
+            .position(|it| counts(it) && it.ended_at.is_some());
         let lesser = || incidents.iter().rposition(|it| counts(it) && !it.is_critical);
         let Some(index) = ended.or_else(lesser).filter(|_| new.is_critical) else {
             return open_overflow(incidents, now);
@@ -206,11 +256,20 @@ fn text(problem: &Problem, incidents: &[Incident]) -> String {
         end if end < text.len() => format!("{}…", &text[..end]),
         _ => text,
     };
-    let new: Vec<_> = notable(problem).filter(|it| !is_covered(&key(it), incidents)).collect();
-    let shown = new.iter().copied().chain(problem.consequences.iter().filter(|it| !new.contains(it)));
+    let new: Vec<_> = notable(problem)
+        .filter(|it| !is_covered(&key(it), incidents))
+        .collect();
+    let shown = new
+        .iter()
+        .copied()
+        .chain(problem.consequences.iter().filter(|it| !new.contains(it)));
     let more = problem.consequences.len().saturating_sub(CONSEQUENCES_MAX);
     let mut lines = vec![cut(problem.to_string(), LINE_MAX.0)];
-    lines.extend(shown.take(CONSEQUENCES_MAX).map(|it| cut(problem.describe_consequence(it), LINE_MAX.1)));
+    lines.extend(
+        shown
+            .take(CONSEQUENCES_MAX)
+            .map(|it| cut(problem.describe_consequence(it), LINE_MAX.1)),
+    );
     lines.extend((more > 0).then(|| format!("- and {more} more")));
     lines.push(cut(format!("Next: {}", problem.next), LINE_MAX.1));
     lines.join("\n")
@@ -236,7 +295,10 @@ impl Message {
             parts.push(part);
             incidents.push(incident.clone());
         }
-        (!parts.is_empty()).then(|| Self { text: parts.join("\n\n"), incidents })
+        (!parts.is_empty()).then(|| Self {
+            text: parts.join("\n\n"),
+            incidents,
+        })
     }
 
     /// Returns `monitoring` after the webhook has accepted the message. An incident that has changed meanwhile stays due.
@@ -247,16 +309,28 @@ impl Message {
             .iter_mut()
             .filter(|it| self.incidents.contains(it))
             .for_each(|it| it.is_reported = true);
-        next.incidents.retain(|it| !it.is_reported || it.ended_at.is_none());
+        next.incidents
+            .retain(|it| !it.is_reported || it.ended_at.is_none());
         next
     }
 }
 
 fn describe(incident: &Incident) -> String {
     let Some(end) = incident.ended_at else {
-        return format!("{}: {}", if incident.is_critical { "CRITICAL" } else { "WARNING" }, incident.text);
+        return format!(
+            "{}: {}",
+            if incident.is_critical {
+                "CRITICAL"
+            } else {
+                "WARNING"
+            },
+            incident.text
+        );
     };
     let seconds = i64::try_from(end.since(incident.started_at).as_secs()).unwrap_or(i64::MAX);
     let summary = incident.text.lines().next().unwrap_or_default();
-    format!("ENDED after {}: {summary}", human_duration(seconds).to_lowercase())
+    format!(
+        "ENDED after {}: {summary}",
+        human_duration(seconds).to_lowercase()
+    )
 }

@@ -4,15 +4,18 @@ mod backups;
 mod edges;
 mod forecast;
 mod incidents;
+mod ledger;
+mod routes;
 mod services;
+mod starvation;
 
 use std::time::Duration;
 
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::status::{ProblemKind, Severity, SubjectKind};
-use mesh_core::id::ServiceId;
-use mesh_core::spec::{Availability, RestartCondition, ServiceSpec};
 use mesh_core::testing::{VirtualCluster, service_spec, volume};
+use mesh_model::id::ServiceId;
+use mesh_model::spec::{Availability, RestartCondition, ServiceSpec};
 
 use super::*;
 
@@ -33,7 +36,13 @@ fn facts(cluster: &VirtualCluster) -> Facts {
     let up = || store.nodes().filter(|it| !it.status.state.is_down_or_left());
     let reachable_managers = Some(up().filter_map(|it| Some(it.manager.as_ref()?.raft_id)).collect());
     let reports = up().map(|it| (it.id, Ok(NodeReport::default()))).collect();
-    Facts { store, now: cluster.now, reachable_managers, reports, observed: Vec::new() }
+    Facts {
+        store,
+        now: cluster.now,
+        reachable_managers,
+        reports,
+        observed: Vec::new(),
+    }
 }
 
 fn report(facts: &mut Facts, number: u128) -> &mut NodeReport {
@@ -44,7 +53,13 @@ fn report(facts: &mut Facts, number: u128) -> &mut NodeReport {
 fn outline(problems: &[Problem]) -> Vec<String> {
     let describe = |it: &Problem| {
         let consequences = it.consequences.iter().map(|it| format!(" > {}", it.subject));
-        format!("{} {} {}{}", it.severity, it.subject, it.kind, consequences.collect::<String>())
+        format!(
+            "{} {} {}{}",
+            it.severity,
+            it.subject,
+            it.kind,
+            consequences.collect::<String>()
+        )
     };
     problems.iter().map(describe).collect()
 }
@@ -61,7 +76,10 @@ fn start(cluster: &mut VirtualCluster, spec: ServiceSpec) -> ServiceId {
 
 fn on_node(name: &str, replicas: u32, host: &str) -> ServiceSpec {
     let mut spec = service_spec(name, replicas);
-    spec.task.placement.constraints.push(format!("node.hostname=={host}").parse().unwrap());
+    spec.task
+        .placement
+        .constraints
+        .push(format!("node.hostname=={host}").parse().unwrap());
     spec
 }
 
@@ -82,7 +100,10 @@ fn lost_node_is_one_problem_with_its_consequences() {
     cluster.run_for(seconds(60));
     assert_eq!(
         listed(&cluster),
-        ["critical node n3 node-down > volume data > service db > service pinned", NO_BACKUP]
+        [
+            "critical node n3 node-down > volume data > service db > service pinned",
+            NO_BACKUP
+        ]
     );
     cluster.resume(node(3));
     cluster.run_for(seconds(30));
@@ -95,7 +116,9 @@ fn drained_task_that_may_not_restart_is_a_problem() {
     let mut spec = on_node("once", 1, "n2");
     spec.task.restart.condition = RestartCondition::None;
     start(&mut cluster, spec);
-    cluster.update_node(node(2), |spec| spec.availability = Availability::Drain).unwrap();
+    cluster
+        .update_node(node(2), |spec| spec.availability = Availability::Drain)
+        .unwrap();
     cluster.run_for(seconds(30));
     assert_eq!(listed(&cluster), ["critical service once service-unhealthy"]);
 }
@@ -104,7 +127,9 @@ fn drained_task_that_may_not_restart_is_a_problem() {
 fn drained_node_that_is_down_is_advice() {
     let mut cluster = VirtualCluster::new(3, 1);
     start(&mut cluster, service_spec("web", 3));
-    cluster.update_node(node(3), |spec| spec.availability = Availability::Drain).unwrap();
+    cluster
+        .update_node(node(3), |spec| spec.availability = Availability::Drain)
+        .unwrap();
     cluster.run_for(seconds(30));
     cluster.silence(node(3));
     cluster.run_for(seconds(30));
@@ -134,15 +159,25 @@ fn firewall_of_one_node_is_one_problem() {
     }
     assert_eq!(outline(&list(&facts)), [""; 0], "the nodes have only just joined");
     facts.now = facts.now + seconds(20);
-    assert_eq!(outline(&list(&facts)), [format!("warning node n2 network-path{}", " > node n2".repeat(5))]);
+    assert_eq!(
+        outline(&list(&facts)),
+        [format!("warning node n2 network-path{}", " > node n2".repeat(5))]
+    );
 }
 
 #[test]
 fn worker_cannot_report_on_others_or_without_bound() {
     let mut facts = facts(&VirtualCluster::new(2, 1));
-    let forged = Problem::new(ProblemKind::Volume, Severity::Warning, "\x1b[2J\n".repeat(9999), "");
-    let forged =
-        Problem { consequences: vec![forged.clone()], ..forged.of(SubjectKind::Service.named("db")) };
+    let forged = Problem::new(
+        ProblemKind::Volume,
+        Severity::Warning,
+        "\x1b[2J\n".repeat(9999),
+        "",
+    );
+    let forged = Problem {
+        consequences: vec![forged.clone()],
+        ..forged.of(SubjectKind::Service.named("db"))
+    };
     report(&mut facts, 2).problems = vec![forged; 1000];
     let [problem] = &list(&facts)[..] else { panic!() };
     assert_eq!(problem.consequences.len(), 127);

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_core::id::NodeId;
 use mesh_core::store::Store;
+use mesh_model::id::NodeId;
 use mesh_raft::ForcedCluster;
 
 use self::requests::{InitRequest, JoinRequest, JoinTokens, RestoreRequest};

@@ -4,10 +4,8 @@
 
 pub use crate::admin::AdminBackend;
 pub use crate::admin::requests::{InitRequest, JoinRequest, JoinTokens, RestoreRequest, RuntimeChoice};
-pub use crate::cluster::store::{ReplicatedStore, StoreEvent};
 pub use crate::cluster::{ClusterBackend, LocalState, NodeInfo};
 pub use crate::docker::DockerBackend;
-pub use crate::docker::events::EventHistory;
 pub use crate::observe::ObserveBackend;
 
 /// A daemon that can serve the whole API. The server splits it into its parts at startup, so no handler receives it.

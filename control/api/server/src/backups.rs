@@ -1,20 +1,20 @@
-//! Backups to a restic repository, and restores from it. [`mesh_core::backups`] makes the decisions.
-//!
-//! Only the leader opens the repository, except for the node that restores a whole cluster. The other nodes send and
-//! receive plain archives through their `Node` service, so a worker has no access to any backup.
+//! Handlers that set up the backups to a restic repository, and restore from it. [`mesh_manager::jobs::backups`] does
+//! the work.
 
-pub mod leader;
-mod restic;
 pub mod restore;
 pub mod settings;
 
-use mesh_core::object::Repository;
-use mesh_core::store::Store;
+use std::sync::Arc;
 
-use self::restic::Restic;
+use mesh_core::store::Store;
+use mesh_manager::jobs::backups::ClusterAccess;
+use mesh_manager::jobs::backups::restic::{Launcher, Restic};
+use mesh_model::object::Repository;
+
 use crate::admin::AdminApi;
-use crate::cluster::ClusterApi;
+use crate::cluster::backups::backup_access;
 use crate::docker::DockerApi;
+use crate::error::ApiError;
 use crate::observe::ObserveApi;
 
 /// The state of the handlers for backups, which combine those of all other groups.
@@ -26,16 +26,30 @@ pub struct BackupApi {
 }
 
 impl BackupApi {
-    fn cluster_api(&self) -> ClusterApi {
-        ClusterApi { cluster: self.docker.cluster.clone(), closing: self.docker.closing.clone() }
+    fn access(&self) -> Result<ClusterAccess, ApiError> {
+        backup_access(&*self.docker.cluster)
     }
 
-    async fn store(&self) -> Result<Store, crate::error::ApiError> {
+    async fn store(&self) -> Result<Store, ApiError> {
         Ok(self.docker.cluster.manager()?.read().await?)
     }
 
     fn restic(&self, repository: &Repository) -> Restic {
-        let cluster = self.docker.cluster.info().cluster.map(|id| id.to_string()).unwrap_or_default();
-        Restic { repository: repository.clone(), cluster, cgroup_parent: self.docker.backend.cgroup_parent() }
+        let cluster = self
+            .docker
+            .cluster
+            .info()
+            .cluster
+            .map(|id| id.to_string())
+            .unwrap_or_default();
+        let cgroup_parent = self.docker.backend.cgroup_parent();
+        let launcher: Launcher = Arc::new(move |repository, hostname| {
+            mesh_runtime::restic::command(repository, hostname, &cgroup_parent)
+        });
+        Restic {
+            repository: repository.clone(),
+            cluster,
+            launcher,
+        }
     }
 }

@@ -1,26 +1,25 @@
-//! Access to the cluster, which all handlers share: the replicated [`store`], audited commits ([`change`]) and calls to
+//! Access to the cluster, which all handlers share: the replicated store, audited commits ([`change`]) and calls to
 //! other [`nodes`].
 
 pub mod audit;
+pub mod backups;
 pub mod change;
 pub mod nodes;
-pub mod store;
 pub mod target;
-pub mod wire;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::{NodeClient, NodeClients, check_node_is_up};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
+use mesh_watch::ReplicatedStore;
 use tokio::sync::watch;
 
-use self::store::ReplicatedStore;
 use crate::error::ApiError;
 
 /// This node's identity, and its access to the store and to other nodes.
@@ -45,17 +44,28 @@ pub trait ClusterBackend: Send + Sync + 'static {
     /// Returns the identity and cluster membership state of this node.
     fn info(&self) -> NodeInfo;
 
-    /// Returns this node's copy of the store if the node is the leader.
-    fn leader_store(&self) -> Option<Store> {
-        self.manager().ok().filter(|it| it.peers().is_local_leader).map(|it| it.store())
+    /// Returns the errors that keep this node from joining its cluster, or this manager from accepting writes.
+    fn membership_errors(&self) -> Vec<String> {
+        let mut errors = Vec::new();
+        if let LocalState::Pending { error } | LocalState::Error { error } = self.info().state {
+            errors.push(error);
+        }
+        errors.extend(self.manager().ok().and_then(|it| it.alarm()));
+        errors.dedup();
+        errors
     }
 
     /// Returns a client through which the leader calls `node`, with the response timeout `limit`. Fails if the node is
     /// down or this node is not a manager.
     fn node_client(&self, store: &Store, node: NodeId, limit: Duration) -> Result<NodeClient, ApiError> {
-        check_node_is_up(store, node)
-            .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
-        Ok(self.node_clients().ok_or(ApiError::NotManager)?.client(node, limit))
+        check_node_is_up(store, node).map_err(|error| ApiError::Cluster {
+            message: error.to_string(),
+            retry: true,
+        })?;
+        Ok(self
+            .node_clients()
+            .ok_or(ApiError::NotManager)?
+            .client(node, limit))
     }
 }
 

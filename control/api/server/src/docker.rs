@@ -19,45 +19,27 @@ pub mod system;
 pub mod unsupported;
 pub mod volumes;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_agent::host::image_gc::FetchedImages;
 use mesh_api::engine::system::MapUsage;
-use mesh_core::id::TaskId;
-use mesh_core::object::{Health, NodeDescription};
+use mesh_model::object::NodeDescription;
+use mesh_node_service::{ContainerBackend, NodeService};
 use mesh_rpc::proto::AttachRequest;
-use mesh_runtime::Runtime;
-use mesh_runtime::health::log::HealthHistory;
-use mesh_runtime::images::Images;
-use mesh_runtime::volume::Volumes;
+use mesh_standalone::{SharedNetwork, StandaloneContainers};
+use mesh_watch::EventHistory;
 use tokio::sync::watch;
 
-use self::containers::exec_sessions::ExecSessions;
-use self::engine::{Engine, SharedNetwork};
-use self::events::EventHistory;
-use self::standalone::StandaloneContainers;
+use self::engine::Engine;
 use crate::cluster::ClusterBackend;
 use crate::error::ApiError;
-use crate::http::shares::Shares;
-use crate::http::transfer::Uploads;
 
-/// This node's containers, images and volumes, and the sources of `docker info` and `docker events`.
+/// This node's standalone containers and Docker Engine, and the sources of `docker info` and `docker events`.
 #[async_trait]
-pub trait DockerBackend: Send + Sync + 'static {
+pub trait DockerBackend: ContainerBackend {
     /// Returns the history of cluster events, or `None` if this node is not a manager.
     fn event_history(&self) -> Option<EventHistory>;
-
-    /// Returns the container runtime that runs this node's tasks. Fails if the node is not in a cluster.
-    fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError>;
-
-    /// Subscribes to the health status of the local tasks that have a health check.
-    fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>>;
-
-    /// Returns the recent health check results of a task on this node.
-    fn health_history(&self, task: TaskId) -> HealthHistory;
 
     /// Returns this node's platform, resources and listening ports. This is slow, because it reads `/proc` and lists
     /// the host's sockets.
@@ -68,12 +50,6 @@ pub trait DockerBackend: Send + Sync + 'static {
 
     /// Returns the parent of the cgroups that meshd creates, relative to the cgroup root.
     fn cgroup_parent(&self) -> String;
-
-    /// Returns this node's image store, which is also available outside a cluster.
-    fn images(&self) -> Arc<dyn Images>;
-
-    /// Returns the on-disk records of the container images that this node has fetched to run tasks.
-    fn fetched_images(&self) -> FetchedImages;
 
     /// Returns the node's Docker Engine, or `None` if the node uses the native runtime.
     fn engine(&self) -> Option<Engine>;
@@ -87,12 +63,6 @@ pub trait DockerBackend: Send + Sync + 'static {
     /// a cluster, or uses a Docker Engine.
     fn standalone(&self) -> Result<StandaloneContainers, ApiError>;
 
-    /// Returns this node's volume store.
-    fn volumes(&self) -> Arc<dyn Volumes>;
-
-    /// Makes this node report its volumes to the managers again. Call this after changing a volume.
-    fn refresh_volumes(&self);
-
     /// Returns the usage of this node's eBPF maps, or `None` if the node is not in a cluster.
     fn map_usage(&self) -> Option<MapUsage>;
 }
@@ -104,12 +74,6 @@ pub struct DockerApi {
     pub backend: Arc<dyn DockerBackend>,
     /// A flag that becomes `true` when the server shuts down, which ends the streaming responses.
     pub closing: watch::Receiver<bool>,
-    /// The exec sessions in this node's containers.
-    pub exec_sessions: ExecSessions,
-    /// Limits the debug containers on this node.
-    pub debug_containers: Shares,
-    /// Limits concurrent image uploads.
-    pub image_uploads: Uploads,
-    /// Limits concurrent file uploads. The limit is separate so that image uploads cannot delay `docker cp`.
-    pub file_uploads: Uploads,
+    /// The node's service, which finds containers and limits uploads.
+    pub node: NodeService,
 }

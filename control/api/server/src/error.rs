@@ -13,12 +13,11 @@ use mesh_convert::ConvertError;
 use mesh_core::command::{Refusal, RefusalKind};
 use mesh_core::store::LookupError;
 use mesh_identity::LockError;
+use mesh_node_service::ServiceError;
 use mesh_rpc::envelope::EnvelopeError;
-use mesh_runtime::copy::CopyFailure;
-use mesh_runtime::error::{Origin, RuntimeError};
-use mesh_runtime::images::ImageError;
-use mesh_runtime::images::registries::RegistryError;
-use tonic::{Code, Status};
+use mesh_runtime::error::RuntimeError;
+use mesh_standalone::StandaloneError;
+use tonic::Status;
 
 pub use crate::http::version::VersionError;
 
@@ -102,7 +101,11 @@ pub enum ApiError {
     },
     /// An error on which clients can act.
     #[error("{message}")]
-    Coded { status: StatusCode, code: ErrorCode, message: String },
+    Coded {
+        status: StatusCode,
+        code: ErrorCode,
+        message: String,
+    },
     /// The node is not part of a cluster.
     #[error(
         "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this \
@@ -124,73 +127,71 @@ pub enum ApiError {
     },
 }
 
+impl From<ServiceError> for ApiError {
+    fn from(error: ServiceError) -> Self {
+        match error {
+            ServiceError::NoContainer { reference } => Self::NoContainer { reference },
+            other => Self::new(other.status(), other.code(), other.to_string()),
+        }
+    }
+}
+
+impl From<ApiError> for ServiceError {
+    fn from(error: ApiError) -> Self {
+        Self::Reported {
+            status: error.status(),
+            code: error.code(),
+            message: error.to_string(),
+        }
+    }
+}
+
 impl From<RuntimeError> for ApiError {
     fn from(error: RuntimeError) -> Self {
-        let status = match &error {
-            RuntimeError::NoSuchTask { task } => return Self::NoContainer { reference: task.to_string() },
-            RuntimeError::Image(error) => image_status(error),
-            RuntimeError::Registry(error) => registry_status(error),
-            RuntimeError::Engine { status, .. } => {
-                StatusCode::from_u16(*status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-            }
-            RuntimeError::Copy { failure: CopyFailure::Refused, .. } => StatusCode::BAD_REQUEST,
-            RuntimeError::Copy { failure: CopyFailure::NotFound, .. }
-            | RuntimeError::NoSuchImage { .. }
-            | RuntimeError::NoSuchVolume { .. } => StatusCode::NOT_FOUND,
-            RuntimeError::WrongState { .. }
-            | RuntimeError::VolumeInUse { .. }
-            | RuntimeError::StaleVolume { .. }
-            | RuntimeError::VolumeTransfer { .. } => StatusCode::CONFLICT,
-            other if other.origin() == Origin::Spec => StatusCode::BAD_REQUEST,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        ServiceError::from(error).into()
+    }
+}
+
+impl From<StandaloneError> for ApiError {
+    fn from(error: StandaloneError) -> Self {
+        let status = match error {
+            StandaloneError::Runtime(error) => return error.into(),
+            StandaloneError::AgentStopped => return Self::NoCluster,
+            StandaloneError::NameInUse { .. } => StatusCode::CONFLICT,
+            StandaloneError::MountSource { .. } | StandaloneError::Rejected { .. } => StatusCode::BAD_REQUEST,
+            StandaloneError::NoSuchNetwork { .. } => StatusCode::NOT_FOUND,
+            StandaloneError::NoManager
+            | StandaloneError::RequestFailed { .. }
+            | StandaloneError::SandboxExited
+            | StandaloneError::LocalSandbox { .. } => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let lacks_image = matches!(
-            error,
-            RuntimeError::NoSuchImage { .. } | RuntimeError::Image(ImageError::NoSuchImage { .. })
-        );
-        Self::new(status, lacks_image.then_some(ErrorCode::NoSuchImage), error.to_string())
-    }
-}
-
-/// Returns the HTTP status for a registry error.
-fn registry_status(error: &RegistryError) -> StatusCode {
-    match error {
-        RegistryError::NotFound { .. } => StatusCode::NOT_FOUND,
-        // Use 403, because a 401 can make the Docker CLI prompt for a login.
-        RegistryError::Denied { .. } => StatusCode::FORBIDDEN,
-        RegistryError::Login { .. } => StatusCode::UNAUTHORIZED,
-        RegistryError::Unreachable { .. }
-        | RegistryError::Refused { .. }
-        | RegistryError::Limited { .. }
-        | RegistryError::Broken { .. }
-        | RegistryError::Engine { .. } => StatusCode::BAD_GATEWAY,
-        RegistryError::Image(error) => image_status(error),
-        RegistryError::Settings { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-    }
-}
-
-/// Returns the HTTP status for an image error.
-fn image_status(error: &ImageError) -> StatusCode {
-    match error {
-        ImageError::NoSuchImage { .. } => StatusCode::NOT_FOUND,
-        ImageError::Conflict { .. } => StatusCode::CONFLICT,
-        ImageError::Reference(_)
-        | ImageError::Archive { .. }
-        | ImageError::Manifest { .. }
-        | ImageError::Layer { .. }
-        | ImageError::Digest { .. }
-        | ImageError::Change { .. }
-        | ImageError::Transfer { .. } => StatusCode::BAD_REQUEST,
-        ImageError::Full { .. } | ImageError::Io { .. } | ImageError::Damaged { .. } => {
-            StatusCode::INTERNAL_SERVER_ERROR
+        Self::Refused {
+            status,
+            message: error.to_string(),
         }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        ServiceError::from(error).into()
+    }
+}
+
+impl From<Status> for ApiError {
+    fn from(error: Status) -> Self {
+        ServiceError::from(error).into()
     }
 }
 
 impl ApiError {
     pub fn new(status: StatusCode, code: Option<ErrorCode>, message: String) -> Self {
         match code {
-            Some(code) => Self::Coded { status, code, message },
+            Some(code) => Self::Coded {
+                status,
+                code,
+                message,
+            },
             None => Self::Refused { status, message },
         }
     }
@@ -219,7 +220,9 @@ impl ApiError {
     /// Returns the error for a container lookup that found no match or several matches.
     pub fn no_container(reference: &str, error: LookupError) -> Self {
         match error {
-            LookupError::NotFound { .. } => Self::NoContainer { reference: reference.to_owned() },
+            LookupError::NotFound { .. } => Self::NoContainer {
+                reference: reference.to_owned(),
+            },
             several @ LookupError::Ambiguous { .. } => Refusal::from(several).into(),
         }
     }
@@ -256,7 +259,14 @@ impl IntoResponse for ApiError {
         if status.is_server_error() {
             tracing::debug!(%status, %message, "request failed");
         }
-        (status, Json(ErrorResponse { message, code: self.code() })).into_response()
+        (
+            status,
+            Json(ErrorResponse {
+                message,
+                code: self.code(),
+            }),
+        )
+            .into_response()
     }
 }
 
@@ -269,46 +279,12 @@ impl From<ConvertError> for ApiError {
     }
 }
 
-/// The gRPC metadata that carries an [`ErrorCode`] between nodes, as JSON.
-const CODE_KEY: &str = "mesh-error-code";
-
-/// Converts an API error to a gRPC status for a call between nodes. The status details carry the HTTP status, which
-/// gRPC codes cannot express.
-impl From<ApiError> for Status {
-    fn from(error: ApiError) -> Self {
-        let status = error.status();
-        let code = if status == StatusCode::NOT_FOUND { Code::NotFound } else { Code::Unknown };
-        let details = status.as_u16().to_be_bytes().to_vec();
-        let mut converted = Self::with_details(code, error.to_string(), details.into());
-        if let Ok(value) = serde_json::json!(error.code()).to_string().parse() {
-            converted.metadata_mut().insert(CODE_KEY, value);
-        }
-        converted
-    }
-}
-
-/// Converts the gRPC status of a call to another node back to an API error. If the details contain no HTTP status, the
-/// transport has failed, and the HTTP status is 503.
-impl From<Status> for ApiError {
-    fn from(error: Status) -> Self {
-        if error.code() == Code::Unimplemented && error.message().is_empty() {
-            let message =
-                "the other node runs an older meshd, which lacks this feature: upgrade it".to_owned();
-            return Self::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
-        }
-        let status = error.details().try_into().map_or(0, u16::from_be_bytes);
-        let code = error.metadata().get(CODE_KEY).and_then(|it| serde_json::from_slice(it.as_bytes()).ok());
-        Self::new(
-            StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE),
-            code,
-            error.message().to_owned(),
-        )
-    }
-}
-
 impl From<EnvelopeError> for ApiError {
     fn from(error: EnvelopeError) -> Self {
-        Self::Cluster { message: error.to_string(), retry: false }
+        Self::Cluster {
+            message: error.to_string(),
+            retry: false,
+        }
     }
 }
 
@@ -331,7 +307,11 @@ impl From<LockError> for ApiError {
 
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
-        Self::new(refusal_status(refusal.kind()), refusal_code(&refusal), refusal.to_string())
+        Self::new(
+            refusal_status(refusal.kind()),
+            refusal_code(&refusal),
+            refusal.to_string(),
+        )
     }
 }
 
@@ -372,7 +352,10 @@ fn refusal_status(kind: RefusalKind) -> StatusCode {
 }
 
 pub fn conflict(message: String) -> ApiError {
-    ApiError::Refused { status: StatusCode::CONFLICT, message }
+    ApiError::Refused {
+        status: StatusCode::CONFLICT,
+        message,
+    }
 }
 
 #[cfg(test)]
@@ -396,18 +379,59 @@ mod tests {
 
     #[test]
     fn errors_keep_their_http_status_when_sent_over_grpc() {
-        let cluster = |retry| ApiError::Cluster { message: "no quorum".to_owned(), retry };
+        let cluster = |retry| ApiError::Cluster {
+            message: "no quorum".to_owned(),
+            retry,
+        };
         for (error, status) in [
             (ApiError::field("Name", "bad"), 400),
             (ApiError::unsupported("Mounts", "leave it out"), 400),
-            (ApiError::NoVersion { kind: "service", text: String::new() }, 400),
-            (VersionError::TooNew { version: "9.0".to_owned() }.into(), 400),
-            (ApiError::NotFound { kind: "network", reference: "x".to_owned() }, 404),
-            (ApiError::NotImplemented { what: "exec".to_owned() }, 501),
-            (ApiError::NoEngine { reason: "no Docker here" }, 501),
+            (
+                ApiError::NoVersion {
+                    kind: "service",
+                    text: String::new(),
+                },
+                400,
+            ),
+            (
+                VersionError::TooNew {
+                    version: "9.0".to_owned(),
+                }
+                .into(),
+                400,
+            ),
+            (
+                ApiError::NotFound {
+                    kind: "network",
+                    reference: "x".to_owned(),
+                },
+                404,
+            ),
+            (
+                ApiError::NotImplemented {
+                    what: "exec".to_owned(),
+                },
+                501,
+            ),
+            (
+                ApiError::NoEngine {
+                    reason: "no Docker here",
+                },
+                501,
+            ),
             (ApiError::TooLarge { limit: 1 }, 413),
-            (ApiError::BrokenBody { reason: "it ended".to_owned() }, 400),
-            (ApiError::SlowBody { limit: Duration::from_secs(1) }, 408),
+            (
+                ApiError::BrokenBody {
+                    reason: "it ended".to_owned(),
+                },
+                400,
+            ),
+            (
+                ApiError::SlowBody {
+                    limit: Duration::from_secs(1),
+                },
+                408,
+            ),
             (ApiError::Busy { limit: 8 }, 503),
             (ApiError::NotManager, 503),
             (LockError::Locked.into(), 503),

@@ -7,11 +7,8 @@ pub mod body;
 pub mod extract;
 mod listener;
 pub mod next;
-pub mod owner;
 pub mod response;
-pub mod shares;
 pub mod socket;
-pub mod transfer;
 pub mod version;
 mod write_timeout;
 
@@ -28,13 +25,13 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use mesh_rpc::descriptors::is_in_fd_reserve;
+use mesh_shares::{Permit, Shares};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tower::{Service, ServiceExt};
 
 pub use self::listener::{Credential, Listener, PeerUid};
-use self::shares::{Permit, Shares};
 use self::write_timeout::WriteTimeoutStream;
 
 /// Timeout for receiving the request line and headers of an HTTP request. Idle connections are also closed after this
@@ -116,7 +113,10 @@ pub async fn serve_connection<S>(
         });
     // hyper-util's `auto::Builder` ignores `http1_only` if upgrades are enabled, and these limits do not cover HTTP/2.
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
+    server
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_MAX);
     let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     let mut connection = std::pin::pin!(connection.with_upgrades());
     let result = tokio::select! {
@@ -193,7 +193,11 @@ mod tests {
         let started = tokio::time::Instant::now();
         let mut received = Vec::new();
         client.read_to_end(&mut received).await.unwrap();
-        assert!(started.elapsed() <= HEAD_TIMEOUT + Duration::from_secs(1), "{:?}", started.elapsed());
+        assert!(
+            started.elapsed() <= HEAD_TIMEOUT + Duration::from_secs(1),
+            "{:?}",
+            started.elapsed()
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -202,7 +206,13 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut client = connect(&dir, 1).await;
             client.write_all(sent.as_bytes()).await.unwrap();
-            assert!(timeout(4 * HEAD_TIMEOUT, client.read_u8()).await.unwrap().is_err(), "{sent:?}");
+            assert!(
+                timeout(4 * HEAD_TIMEOUT, client.read_u8())
+                    .await
+                    .unwrap()
+                    .is_err(),
+                "{sent:?}"
+            );
         }
     }
 
@@ -210,7 +220,10 @@ mod tests {
     async fn connection_closes_when_client_stops_reading() {
         let dir = tempfile::tempdir().unwrap();
         let mut client = connect(&dir, 1).await;
-        client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        client
+            .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
+            .await
+            .unwrap();
         sleep(WRITE_TIMEOUT * 2).await;
         let mut received = Vec::new();
         let _ = client.read_to_end(&mut received).await;
@@ -222,7 +235,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = connect(&dir, 1).await;
         let mut second = UnixStream::connect(dir.path().join("server.sock")).await.unwrap();
-        second.write_all(b"HEAD / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        second
+            .write_all(b"HEAD / HTTP/1.1\r\nhost: x\r\n\r\n")
+            .await
+            .unwrap();
         let mut received = [0; 12];
         let early = tokio::time::timeout(HEAD_TIMEOUT / 2, second.read_exact(&mut received)).await;
         assert!(early.is_err(), "the second client must wait for the first");

@@ -8,8 +8,8 @@
 //! | Module | Concern |
 //! |---|---|
 //! | `routing` | The route table, access control, and forwarding to the node that serves a request |
-//! | `node_service` | The gRPC service through which the leader reaches a node's containers and dataplane |
-//! | `backups` | The backups to a restic repository, and restores from it |
+//! | `stacks` | The handlers that plan, deploy and roll back a stack |
+//! | `backups` | The handlers that set up backups to a restic repository, and restore from it |
 //! | `docker`, `admin`, [`observe`] | The handlers for Docker's resources, cluster administration and observability |
 //! | `cluster` | The store, audited commits and calls to other nodes |
 //! | `http` | Connections, request bodies and responses |
@@ -45,23 +45,22 @@ mod cluster;
 mod docker;
 pub mod error;
 mod http;
-mod node_service;
 pub mod observe;
 mod routing;
+mod stacks;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use axum::Extension;
-use axum::extract::FromRef;
 use futures_util::future::OptionFuture;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
 pub use self::admin::port_test;
 use self::backend::Backend;
-pub use self::docker::{engine, standalone};
+pub use self::docker::engine;
 pub use self::http::socket;
 use self::http::{Credential, response};
 use self::routing::remote_api::{RemoteApi, RemoteRouters};
@@ -83,7 +82,7 @@ pub struct Listeners {
 /// Serves the API on `listeners` until `shutdown` resolves and the requests in progress have finished.
 ///
 /// Other nodes call this node's API through `remote`. This function installs the API's HTTP routers in `remote`, and
-/// removes them when the server stops. It also runs the leader's periodic [checks](observe::monitor) and backups.
+/// removes them when the server stops.
 pub async fn serve(
     backend: Arc<impl Backend>,
     remote: RemoteApi,
@@ -101,18 +100,15 @@ pub async fn serve(
     };
     let serve_socket = |listener, credential| {
         let router = router::for_clients(api.clone()).layer(Extension(credential));
-        http::serve(listener, CONNECTIONS_MAX, router, response::closed(closing.clone()))
-    };
-    let periodic = async {
-        tokio::select! {
-            () = backups::leader::run(FromRef::from_ref(&api)) => {}
-            () = observe::monitor::run(FromRef::from_ref(&api)) => {}
-            () = response::closed(closing.clone()) => {}
-        }
+        http::serve(
+            listener,
+            CONNECTIONS_MAX,
+            router,
+            response::closed(closing.clone()),
+        )
     };
     tokio::join!(
         closed,
-        periodic,
         serve_socket(listeners.api, Credential::ApiSocket),
         serve_socket(listeners.discovery, Credential::DiscoverySocket),
         OptionFuture::from(listeners.tls.map(|listener| tls::serve(api.clone(), listener))),

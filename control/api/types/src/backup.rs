@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::mesh::{RestoreRequest, RestoredCluster};
 
+/// The start of a snapshot's host, which the cluster's ID follows.
+pub const HOST_PREFIX: &str = "mesh-";
+
 /// The location of a restic repository and its credentials. No response contains them.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -79,8 +82,24 @@ pub struct BackupStatus {
     pub is_holding_node: bool,
     /// One `PendingRestore` for each image and volume that the restore of the cluster has yet to fetch.
     pub pending: Vec<PendingRestore>,
+    /// One `BackupContent` for each volume and directory. Only the response to a setup has them.
+    pub contents: Vec<BackupContent>,
     /// The warnings about a request that has changed the settings.
     pub warnings: Vec<String>,
+}
+
+/// A volume or a directory with data, and its place in the backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupContent {
+    /// A description, such as `volume shop_data`.
+    pub item: String,
+    /// The disk usage in bytes, or null if it has not been measured.
+    pub size: Option<u64>,
+    /// The reason why it is not saved, or an empty string.
+    pub omission: String,
+    /// The command that decides whether it is saved, if it waits for that.
+    pub next: String,
 }
 
 /// One attempt to back up the whole cluster.
@@ -91,7 +110,7 @@ pub struct BackupRun {
     pub number: u64,
     /// The start of the run, which identifies its backup.
     pub started_at: String,
-    /// Number of volumes that have been saved.
+    /// Number of volumes and directories that have been saved.
     pub volumes: u32,
     /// Number of images that have been saved.
     pub images: u32,
@@ -115,7 +134,7 @@ pub struct PendingRestore {
     pub has_failed: bool,
 }
 
-/// A restic snapshot with a complete copy of the cluster's state, an image or a volume.
+/// A restic snapshot with a complete copy of the cluster's state, an image, a volume or a directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BackupSnapshot {
@@ -127,12 +146,15 @@ pub struct BackupSnapshot {
     pub cluster_id: String,
     /// The start of the run.
     pub time: String,
-    /// `state`, `image` or `volume`.
+    /// `state`, `image`, `volume` or `directory`.
     pub kind: String,
-    /// An image's reference, or a volume's name. A volume with node scope has the name `NAME@HOSTNAME@NODEID`.
+    /// An image's reference, a volume's name or a directory's path. `@HOSTNAME@NODEID` follows a path, and the name of a
+    /// volume with node scope.
     pub name: String,
     /// Whether the snapshot has the state, and its run has saved everything else.
     pub ends_complete_run: bool,
+    /// Whether the time is ahead of the responding node's clock, so that the age of the data is unknown.
+    pub is_in_future: bool,
 }
 
 /// The body of a request that restores a cluster from a repository.
@@ -169,5 +191,8 @@ pub fn password_in(location: &str) -> Option<&str> {
     let (user, _) = rest.rsplit_once('@')?;
     // The user name of an HTTP server can be a token.
     let token = scheme.contains("http").then_some(user);
-    user.split_once(':').map(|(_, password)| password).or(token).filter(|secret| !secret.is_empty())
+    user.split_once(':')
+        .map(|(_, password)| password)
+        .or(token)
+        .filter(|secret| !secret.is_empty())
 }

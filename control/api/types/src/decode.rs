@@ -3,13 +3,9 @@
 //! Field names are case-insensitive, `null` fields count as absent, and unknown fields are ignored. Errors include the
 //! path of the invalid field.
 
-use std::fmt;
-
-use serde::de::value::StringDeserializer;
-use serde::de::{
-    self, DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor,
-};
-use serde_json::Value;
+use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
+use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
+use serde_json::{Map, Value};
 
 /// An error from decoding a JSON body.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +33,10 @@ pub enum DecodeError {
 
 /// Maximum number of JSON values in a body. A parsed value takes many times more memory than its text. A service with a
 /// thousand environment variables and a thousand labels is still far below the limit.
-const VALUES_MAX: usize = 20_000;
+pub const VALUES_MAX: usize = 20_000;
+
+/// Maximum number of JSON values in the body of a stack. It allows for 400 services with a thousand variables each.
+pub const STACK_VALUES_MAX: usize = 500_000;
 
 /// Estimates the number of values in a JSON text by counting the commas and opening brackets outside strings.
 fn count_values(bytes: &[u8]) -> usize {
@@ -56,88 +55,62 @@ fn count_values(bytes: &[u8]) -> usize {
 
 /// Decodes a JSON body. Fails if it has more than about 20,000 values, is not valid JSON or does not match `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    if count_values(bytes) > VALUES_MAX {
-        return Err(DecodeError::TooMany { limit: VALUES_MAX });
+    decode_up_to(bytes, VALUES_MAX)
+}
+
+/// Works like [`decode`], but accepts about `limit` values.
+pub fn decode_up_to<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, DecodeError> {
+    if count_values(bytes) > limit {
+        return Err(DecodeError::TooMany { limit });
     }
-    let value: Value =
-        serde_json::from_slice(bytes).map_err(|error| DecodeError::Syntax { reason: error.to_string() })?;
+    let value: Value = serde_json::from_slice(bytes).map_err(|error| DecodeError::Syntax {
+        reason: error.to_string(),
+    })?;
     decode_value(value)
 }
 
 /// Decodes an already parsed JSON value. Fails if it does not match `T`.
 pub fn decode_value<T: DeserializeOwned>(value: Value) -> Result<T, DecodeError> {
-    T::deserialize(Lenient { value })
-        .map_err(|error| DecodeError::Field { path: error.path(), reason: error.reason })
-}
-
-/// A deserialization error that collects the path of the invalid field as it propagates.
-#[derive(Debug, thiserror::Error)]
-#[error("{reason}")]
-struct PathError {
-    /// Path segments, innermost first.
-    steps: Vec<Step>,
-    reason: String,
-}
-
-#[derive(Debug)]
-enum Step {
-    Field(String),
-    Index(usize),
-}
-
-impl PathError {
-    fn inside(mut self, step: Step) -> Self {
-        self.steps.push(step);
-        self
-    }
-
-    fn path(&self) -> String {
-        let mut path = String::new();
-        for step in self.steps.iter().rev() {
-            match step {
-                Step::Field(name) if path.is_empty() => path.push_str(name),
-                Step::Field(name) => {
-                    path.push('.');
-                    path.push_str(name);
-                }
-                Step::Index(index) => path.extend(["[", &index.to_string(), "]"]),
-            }
+    serde_path_to_error::deserialize(Lenient(value)).map_err(|error| {
+        let is_top_level = error.path().iter().next().is_none();
+        let path = if is_top_level {
+            String::new()
+        } else {
+            error.path().to_string()
+        };
+        DecodeError::Field {
+            path,
+            reason: error.inner().to_string(),
         }
-        path
-    }
-}
-
-impl de::Error for PathError {
-    fn custom<T: fmt::Display>(message: T) -> Self {
-        Self { steps: Vec::new(), reason: message.to_string() }
-    }
+    })
 }
 
 /// A deserializer that applies Go's lenient rules to a parsed value.
-struct Lenient {
-    value: Value,
-}
+struct Lenient(Value);
 
 impl<'de> Deserializer<'de> for Lenient {
-    type Error = PathError;
+    type Error = Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
-        match self.value {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.0 {
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
-            Value::Number(number) => {
-                number.deserialize_any(visitor).map_err(|error: serde_json::Error| de::Error::custom(error))
-            }
+            Value::Number(number) => number.deserialize_any(visitor).map_err(de::Error::custom),
             Value::String(text) => visitor.visit_string(text),
-            Value::Array(items) => visitor.visit_seq(Items { items: items.into_iter(), index: 0 }),
-            Value::Object(fields) => {
-                visitor.visit_map(Fields { rest: fields.into_iter(), known: None, pending: None })
+            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Self))),
+            Value::Object(object) => {
+                let entries = object.into_iter().map(|(key, value)| (key, Self(value)));
+                visitor.visit_map(MapDeserializer::new(entries))
             }
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
-        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.0.is_null() {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -145,20 +118,18 @@ impl<'de> Deserializer<'de> for Lenient {
         _name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, PathError> {
-        match self.value {
-            Value::Object(object) => {
-                visitor.visit_map(Fields { rest: object.into_iter(), known: Some(fields), pending: None })
-            }
-            _ => Err(de::Error::custom("expected a JSON object")),
-        }
+    ) -> Result<V::Value, Error> {
+        let Value::Object(object) = self.0 else {
+            return Err(de::Error::custom("expected a JSON object"));
+        };
+        visitor.visit_map(MapDeserializer::new(struct_entries(object, fields)))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, PathError> {
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -167,10 +138,10 @@ impl<'de> Deserializer<'de> for Lenient {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, PathError> {
-        self.value
+    ) -> Result<V::Value, Error> {
+        self.0
             .deserialize_enum(name, variants, visitor)
-            .map_err(|error: serde_json::Error| de::Error::custom(error))
+            .map_err(de::Error::custom)
     }
 
     serde::forward_to_deserialize_any! {
@@ -179,65 +150,34 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 }
 
-impl IntoDeserializer<'_, PathError> for Lenient {
+impl IntoDeserializer<'_, Error> for Lenient {
     type Deserializer = Self;
+
     fn into_deserializer(self) -> Self {
         self
     }
 }
 
-/// An adapter that implements serde's `SeqAccess` for the items of a JSON array.
-struct Items {
-    items: std::vec::IntoIter<Value>,
-    index: usize,
+/// Returns the entries of `object` that are not `null`, with their keys spelled as in a struct's `fields`.
+fn struct_entries(
+    object: Map<String, Value>,
+    fields: &'static [&'static str],
+) -> impl Iterator<Item = (String, Lenient)> {
+    object
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(move |(key, value)| (canonical_key(key, fields), Lenient(value)))
 }
 
-impl<'de> SeqAccess<'de> for Items {
-    type Error = PathError;
-
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, PathError> {
-        let Some(value) = self.items.next() else { return Ok(None) };
-        let index = self.index;
-        self.index += 1;
-        seed.deserialize(Lenient { value }).map(Some).map_err(|error| error.inside(Step::Index(index)))
+/// Returns the name in `fields` that equals `key` except for case, or `key` if there is none. An exact match wins.
+fn canonical_key(key: String, fields: &[&str]) -> String {
+    if fields.contains(&key.as_str()) {
+        return key;
     }
-}
-
-/// A serde `MapAccess` over the fields of a JSON object. If the object is decoded into a struct, `known` lists the
-/// struct's field names. These names are matched case-insensitively.
-struct Fields {
-    rest: serde_json::map::IntoIter,
-    known: Option<&'static [&'static str]>,
-    pending: Option<(String, Value)>,
-}
-
-impl Fields {
-    fn canonical_key(&self, key: String) -> String {
-        let known = self.known.unwrap_or_default();
-        if known.contains(&key.as_str()) {
-            return key;
-        }
-        known.iter().find(|name| name.eq_ignore_ascii_case(&key)).map_or(key, |name| (*name).to_owned())
-    }
-}
-
-impl<'de> MapAccess<'de> for Fields {
-    type Error = PathError;
-
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, PathError> {
-        let nulls_are_absent = self.known.is_some();
-        let next = self.rest.by_ref().find(|(_, value)| !(nulls_are_absent && value.is_null()));
-        let Some((key, value)) = next else { return Ok(None) };
-        let key = self.canonical_key(key);
-        self.pending = Some((key.clone(), value));
-        let key: StringDeserializer<PathError> = key.into_deserializer();
-        seed.deserialize(key).map(Some)
-    }
-
-    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, PathError> {
-        let (key, value) = self.pending.take().unwrap_or_default();
-        seed.deserialize(Lenient { value }).map_err(|error| error.inside(Step::Field(key)))
-    }
+    fields
+        .iter()
+        .find(|name| name.eq_ignore_ascii_case(&key))
+        .map_or(key, |name| (*name).to_owned())
 }
 
 #[cfg(test)]
@@ -246,7 +186,9 @@ mod tests {
     use crate::engine::service::ServiceSpec;
 
     fn failure(text: &str) -> String {
-        decode::<ServiceSpec>(text.as_bytes()).expect_err(text).to_string()
+        decode::<ServiceSpec>(text.as_bytes())
+            .expect_err(text)
+            .to_string()
     }
 
     #[test]
@@ -287,7 +229,10 @@ mod tests {
                 r#"{"Labels":{"a":1}}"#,
                 "invalid value for Labels.a: invalid type: integer `1`, expected a string",
             ),
-            (r#"{"Name":["#, "invalid JSON: EOF while parsing a list at line 1 column 9"),
+            (
+                r#"{"Name":["#,
+                "invalid JSON: EOF while parsing a list at line 1 column 9",
+            ),
             ("[1]", "invalid JSON: expected a JSON object"),
             (r#"{"Mode":[]}"#, "invalid value for Mode: expected a JSON object"),
         ] {

@@ -35,7 +35,11 @@ pub fn short_task_name(name: &str) -> &str {
 
 /// Joins a host and a port. An IPv6 address gets brackets.
 pub fn host_port(host: &str, port: impl std::fmt::Display) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@
 
 pub mod backup;
 pub mod certificate;
+pub mod confidential;
 pub mod decode;
 pub mod engine;
 pub mod human;

@@ -191,6 +191,9 @@ pub struct UpgradeStatus {
     /// The path of the backup that the leader saved on its own disk before it upgraded the cluster version.
     #[serde(skip_serializing_if = "blank")]
     pub backup: String,
+    /// The published ports of databases that finalizing closes to public clients, such as `db: 5432/tcp`.
+    #[serde(skip_serializing_if = "blank")]
+    pub database_ports: Vec<String>,
 }
 
 /// A node's meshd release and supported cluster versions, as last reported by the node.
@@ -213,8 +216,10 @@ pub struct NodeVersions {
 pub struct ClusterVolumes {
     /// The volumes, sorted by name and node.
     pub volumes: Vec<ClusterVolume>,
-    /// One message for each node that could not be queried.
+    /// The `Failures`, followed by one message for each volume that its tasks cannot use.
     pub warnings: Vec<String>,
+    /// One message for each node that could not be queried.
+    pub failures: Vec<String>,
 }
 
 /// One node's copy of a volume.

@@ -50,7 +50,10 @@ pub fn scheme_name(scheme: Scheme) -> &'static str {
 
 /// Returns the scheme and the port for each kind of traffic that the service receives as the fallback.
 pub fn fallback_ports(routing: &Routing) -> impl Iterator<Item = (&'static str, u16)> {
-    let ports = routing.fallback.iter().flat_map(|it| [("http", it.http), ("https", it.https)]);
+    let ports = routing
+        .fallback
+        .iter()
+        .flat_map(|it| [("http", it.http), ("https", it.https)]);
     ports.filter_map(|(scheme, port)| Some((scheme, port?)))
 }
 
@@ -62,13 +65,21 @@ impl ServiceSpec {
     /// Describes each route like a published port, such as `shop.example.com->8080/https`.
     pub fn describe_routes(&self) -> Vec<String> {
         let routing = self.routing();
-        let routes = routing.routes.iter().map(|it| format!("{it}->{}/{}", it.port, scheme_name(it.scheme)));
-        routes.chain(fallback_ports(&routing).map(|(scheme, port)| format!("*->{port}/{scheme}"))).collect()
+        let routes = routing
+            .routes
+            .iter()
+            .map(|it| format!("{it}->{}/{}", it.port, scheme_name(it.scheme)));
+        routes
+            .chain(fallback_ports(&routing).map(|(scheme, port)| format!("*->{port}/{scheme}")))
+            .collect()
     }
 
     /// Returns the label values that name a secret for a route.
     pub fn route_secrets(&mut self) -> impl Iterator<Item = &mut String> {
-        self.labels.iter_mut().filter(|(key, value)| names_route_secret(key, value)).map(|(_, name)| name)
+        self.labels
+            .iter_mut()
+            .filter(|(key, value)| names_route_secret(key, value))
+            .map(|(_, name)| name)
     }
 
     /// Makes the routes use the `planned` versions of their secrets.

@@ -106,7 +106,7 @@ pub struct Subject {
     pub name: String,
 }
 
-/// The kind of a problem's subject: `cluster`, `node`, `volume`, `service`, `route`, `certificate` or `edge`.
+/// The kind of a problem's subject: `cluster`, `node`, `volume`, `service`, `route`, `certificate`, `edge` or `network`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SubjectKind {
@@ -116,6 +116,7 @@ pub enum SubjectKind {
     Route,
     Certificate,
     Edge,
+    Network,
     #[default]
     #[serde(other)]
     Cluster,
@@ -137,9 +138,11 @@ pub enum Severity {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
+    StaleView,
     NodeDown,
     NodeUnreachable,
     NodeNotReady,
+    NodeStarved,
     Quorum,
     NetworkPath,
     DiskFull,
@@ -167,6 +170,7 @@ pub enum ProblemKind {
     Webhook,
     Heartbeat,
     Exposure,
+    AmbiguousName,
     Ipv6,
     Upgrade,
     NoHealthCheck,
@@ -206,13 +210,25 @@ pub struct ReceiverRequest {
 }
 
 /// The names of the types of webhooks.
-pub const WEBHOOK_TYPES: [&str; 9] =
-    ["generic", "text", "slack", "discord", "ntfy", "google-chat", "gotify", "teams", "telegram"];
+pub const WEBHOOK_TYPES: [&str; 9] = [
+    "generic",
+    "text",
+    "slack",
+    "discord",
+    "ntfy",
+    "google-chat",
+    "gotify",
+    "teams",
+    "telegram",
+];
 
 impl Status {
     /// Returns the number of problems that are more than advice.
     pub fn broken(&self) -> usize {
-        self.problems.iter().filter(|it| it.severity > Severity::Advice).count()
+        self.problems
+            .iter()
+            .filter(|it| it.severity > Severity::Advice)
+            .count()
     }
 }
 
@@ -224,7 +240,13 @@ impl Problem {
         cause: impl Into<String>,
         next: impl Into<String>,
     ) -> Self {
-        Self { kind, severity, cause: cause.into(), next: next.into(), ..Self::default() }
+        Self {
+            kind,
+            severity,
+            cause: cause.into(),
+            next: next.into(),
+            ..Self::default()
+        }
     }
 
     /// Returns the problem with `subject` as its subject.
@@ -249,8 +271,13 @@ impl Problem {
 
     /// Returns the severity of the worst of `problems`, or of their consequences, that is about `subject`. Ignores advice.
     pub fn worst(problems: &[Self], subject: &Subject) -> Option<Severity> {
-        let all = problems.iter().flat_map(Self::with_consequences).filter(|it| it.subject == *subject);
-        all.map(|it| it.severity).max().filter(|it| *it > Severity::Advice)
+        let all = problems
+            .iter()
+            .flat_map(Self::with_consequences)
+            .filter(|it| it.subject == *subject);
+        all.map(|it| it.severity)
+            .max()
+            .filter(|it| *it > Severity::Advice)
     }
 }
 
@@ -264,21 +291,32 @@ impl fmt::Display for Problem {
 impl SubjectKind {
     /// Returns the subject of this kind that has `name`.
     pub fn named(self, name: impl fmt::Display) -> Subject {
-        Subject { kind: self, name: name.to_string() }
+        Subject {
+            kind: self,
+            name: name.to_string(),
+        }
     }
 }
 
 impl Subject {
     /// Returns the subject for the traffic from `caller` to `port` of `target`. Port 0 stands for DNS queries.
     pub fn edge(caller: impl fmt::Display, target: impl fmt::Display, port: u16) -> Self {
-        let port = if port == 0 { String::new() } else { format!(":{port}") };
+        let port = if port == 0 {
+            String::new()
+        } else {
+            format!(":{port}")
+        };
         SubjectKind::Edge.named(format_args!("{caller} -> {target}{port}"))
     }
 }
 
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.name.is_empty() { self.kind.fmt(f) } else { write!(f, "{} {}", self.kind, self.name) }
+        if self.name.is_empty() {
+            self.kind.fmt(f)
+        } else {
+            write!(f, "{} {}", self.kind, self.name)
+        }
     }
 }
 

@@ -25,7 +25,10 @@ fn normalize(value: &Value) -> Value {
         Value::Number(number) => {
             // Compare ratios at `f32` precision, which is what the API types use.
             #[allow(clippy::cast_possible_truncation)]
-            let short = number.as_f64().filter(|_| number.is_f64()).map(|wide| wide as f32);
+            let short = number
+                .as_f64()
+                .filter(|_| number.is_f64())
+                .map(|wide| wide as f32);
             short.map_or_else(|| value.clone(), |short| Value::String(short.to_string()))
         }
         other => other.clone(),
@@ -43,7 +46,12 @@ fn round_trips<T: Serialize + DeserializeOwned>(file: &str) {
 
 #[test]
 fn captured_service_specs_are_unchanged_after_decoding_and_encoding() {
-    for file in ["service-create-1", "service-create-2", "service-create-3", "service-create-4"] {
+    for file in [
+        "service-create-1",
+        "service-create-2",
+        "service-create-3",
+        "service-create-4",
+    ] {
         round_trips::<ServiceSpec>(file);
     }
     round_trips::<ServiceSpec>("service-update-1");

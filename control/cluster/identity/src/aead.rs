@@ -6,7 +6,7 @@
 
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{Key, KeyInit, XChaCha20Poly1305, XNonce};
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use zeroize::Zeroizing;
 
 /// Key size in bytes.
@@ -40,7 +40,10 @@ pub(crate) fn encrypt(
     entropy: &mut dyn Entropy,
 ) -> Option<Vec<u8>> {
     let nonce: [u8; NONCE_LEN] = random(entropy);
-    let payload = Payload { msg: plain, aad: context };
+    let payload = Payload {
+        msg: plain,
+        aad: context,
+    };
     let text = cipher(key).encrypt(&XNonce::from(nonce), payload).ok()?;
     Some([nonce.as_slice(), &text].concat())
 }
@@ -48,8 +51,14 @@ pub(crate) fn encrypt(
 /// Decrypts the output of [`encrypt`]. Returns `None` if the key or the context is wrong, or if the data was modified.
 pub(crate) fn decrypt(key: &SymmetricKey, context: &[u8], encrypted: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let (nonce, text) = encrypted.split_first_chunk::<NONCE_LEN>()?;
-    let payload = Payload { msg: text, aad: context };
-    cipher(key).decrypt(&XNonce::from(*nonce), payload).ok().map(Zeroizing::new)
+    let payload = Payload {
+        msg: text,
+        aad: context,
+    };
+    cipher(key)
+        .decrypt(&XNonce::from(*nonce), payload)
+        .ok()
+        .map(Zeroizing::new)
 }
 
 fn cipher(key: &SymmetricKey) -> XChaCha20Poly1305 {

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -32,8 +32,8 @@ pub(crate) const BACKDATE: Duration = Duration::from_hours(1);
 /// ```no_run
 /// use std::time::SystemTime;
 ///
-/// use mesh_core::id::{ClusterId, NodeId};
-/// use mesh_core::spec::Role;
+/// use mesh_model::id::{ClusterId, NodeId};
+/// use mesh_model::spec::Role;
 /// use mesh_identity::{CertificateAuthority, CertificateRequest, NODE_CERTIFICATE_VALIDITY};
 ///
 /// # fn example(cluster: ClusterId, node: NodeId, role: Role) -> Result<(), mesh_identity::IdentityError> {
@@ -53,7 +53,9 @@ pub struct CertificateAuthority {
 
 impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").field("root", &self.root.digest()).finish_non_exhaustive()
+        f.debug_struct("Authority")
+            .field("root", &self.root.digest())
+            .finish_non_exhaustive()
     }
 }
 
@@ -72,7 +74,10 @@ impl CertificateAuthority {
             .self_signed(&key)
             .map_err(IdentityError::certificate("cannot create the root certificate"))?;
         let root = RootCertificate::from_pem(&certificate.pem())?;
-        Ok(Self { root, issuer: Issuer::new(params, key) })
+        Ok(Self {
+            root,
+            issuer: Issuer::new(params, key),
+        })
     }
 
     /// Loads an existing CA. Fails if `key_pem` cannot be parsed or does not match `root`.
@@ -106,7 +111,9 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = true;
         let cross = params
             .signed_by(new.issuer.key(), &self.issuer)
-            .map_err(IdentityError::certificate("cannot cross-sign the new root certificate"))?;
+            .map_err(IdentityError::certificate(
+                "cannot cross-sign the new root certificate",
+            ))?;
         RootCertificate::from_pem(&cross.pem())
     }
 
@@ -146,8 +153,10 @@ pub(crate) fn parse_request(pem: &str) -> Result<CertificateSigningRequestParams
 /// Returns the parameters of a CA certificate with the path length constraint `path_len`.
 pub(crate) fn root_params(name: &str, cluster: &str, path_len: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name =
-        subject(&[(DnType::CommonName, name.to_owned()), (DnType::OrganizationName, cluster.to_owned())]);
+    params.distinguished_name = subject(&[
+        (DnType::CommonName, name.to_owned()),
+        (DnType::OrganizationName, cluster.to_owned()),
+    ]);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
@@ -159,9 +168,16 @@ fn cluster_and_validity(
 ) -> Result<(String, OffsetDateTime, OffsetDateTime), IdentityError> {
     let certificate = root.parsed()?;
     let organization = certificate.subject().iter_organization().next();
-    let cluster = organization.and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned();
+    let cluster = organization
+        .and_then(|name| name.as_str().ok())
+        .unwrap_or_default()
+        .to_owned();
     let validity = certificate.validity();
-    Ok((cluster, validity.not_before.to_datetime(), validity.not_after.to_datetime()))
+    Ok((
+        cluster,
+        validity.not_before.to_datetime(),
+        validity.not_after.to_datetime(),
+    ))
 }
 
 /// Returns the parameters of a node certificate, which is valid for both server and client authentication.
@@ -181,8 +197,10 @@ fn node_params(
     ]);
     set_validity(&mut params, now, lifetime);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }
@@ -223,8 +241,13 @@ impl CertificateRequest {
         let request = CertificateParams::default()
             .serialize_request(&key)
             .and_then(|request| request.pem())
-            .map_err(IdentityError::certificate("cannot create a certificate signing request"))?;
-        Ok(Self { key_pem: key.serialize_pem(), request_pem: request })
+            .map_err(IdentityError::certificate(
+                "cannot create a certificate signing request",
+            ))?;
+        Ok(Self {
+            key_pem: key.serialize_pem(),
+            request_pem: request,
+        })
     }
 }
 
@@ -245,7 +268,9 @@ mod tests {
         let now = SystemTime::now();
         let authority = CertificateAuthority::create(subject().2, now).unwrap();
         let request = CertificateRequest::create().unwrap();
-        let pem = authority.issue(&request.request_pem, subject(), now, NODE_CERTIFICATE_VALIDITY).unwrap();
+        let pem = authority
+            .issue(&request.request_pem, subject(), now, NODE_CERTIFICATE_VALIDITY)
+            .unwrap();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let identity = PeerIdentity::from_der(&der).unwrap();
         assert_eq!((identity.node, identity.role, identity.cluster), subject());
@@ -260,7 +285,11 @@ mod tests {
         let authority = CertificateAuthority::create(subject().2, now).unwrap();
         let again = CertificateAuthority::load(authority.root().clone(), &authority.key_pem()).unwrap();
         let request = CertificateRequest::create().unwrap();
-        assert!(again.issue(&request.request_pem, subject(), now, NODE_CERTIFICATE_VALIDITY).is_ok());
+        assert!(
+            again
+                .issue(&request.request_pem, subject(), now, NODE_CERTIFICATE_VALIDITY)
+                .is_ok()
+        );
         let other = CertificateAuthority::create(subject().2, now).unwrap();
         let error = CertificateAuthority::load(authority.root().clone(), &other.key_pem()).unwrap_err();
         assert!(matches!(error, IdentityError::KeyMismatch), "{error}");
@@ -269,9 +298,11 @@ mod tests {
     #[test]
     fn certificate_is_not_issued_for_malformed_csr() {
         let authority = CertificateAuthority::create(subject().2, SystemTime::now()).unwrap();
-        for text in
-            ["", "hello", "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----"]
-        {
+        for text in [
+            "",
+            "hello",
+            "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----",
+        ] {
             let issued = authority.issue(text, subject(), SystemTime::now(), NODE_CERTIFICATE_VALIDITY);
             assert!(issued.is_err(), "{text}");
         }

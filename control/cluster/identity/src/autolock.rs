@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD as BASE64;
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
@@ -71,7 +71,10 @@ impl UnlockKey {
     /// Returns a truncated hash of this unlock key. The key file stores the hash so that a wrong unlock key can be
     /// distinguished from a corrupt file. The hash does not reveal the key, which is 256 random bits.
     fn check(&self) -> [u8; CHECK_LEN] {
-        let digest = Sha256::new().chain_update(b"unlock key check\0").chain_update(*self.0).finalize();
+        let digest = Sha256::new()
+            .chain_update(b"unlock key check\0")
+            .chain_update(*self.0)
+            .finalize();
         std::array::from_fn(|index| digest[index])
     }
 }
@@ -93,10 +96,13 @@ impl FromStr for UnlockKey {
 
     fn from_str(text: &str) -> Result<Self, LockError> {
         let refused = |reason| LockError::InvalidText { reason };
-        let text =
-            text.trim().strip_prefix(PREFIX).ok_or(refused("the key does not begin with SWMKEY-1-"))?;
-        let bytes =
-            BASE64.decode(text).map_err(|_| refused("the text after SWMKEY-1- is not valid base64"))?;
+        let text = text
+            .trim()
+            .strip_prefix(PREFIX)
+            .ok_or(refused("the key does not begin with SWMKEY-1-"))?;
+        let bytes = BASE64
+            .decode(text)
+            .map_err(|_| refused("the text after SWMKEY-1- is not valid base64"))?;
         let bytes = Zeroizing::new(bytes);
         let key = <[u8; KEY_LEN]>::try_from(bytes.as_slice())
             .map_err(|_| refused("the decoded key is not 32 bytes long"))?;
@@ -115,7 +121,9 @@ pub struct ManagerKeys {
 
 impl fmt::Debug for ManagerKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ManagerKeys").field("data", &self.data).finish_non_exhaustive()
+        f.debug_struct("ManagerKeys")
+            .field("data", &self.data)
+            .finish_non_exhaustive()
     }
 }
 
@@ -131,7 +139,10 @@ impl ManagerKeys {
         let (len, rest) = bytes.split_first_chunk::<4>()?;
         let (data, node) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
         let node_pem = Zeroizing::new(std::str::from_utf8(node).ok()?.to_owned());
-        Some(Self { data: DataKeys::from_bytes(data)?, node_pem })
+        Some(Self {
+            data: DataKeys::from_bytes(data)?,
+            node_pem,
+        })
     }
 }
 
@@ -152,10 +163,16 @@ impl KeyFile {
         autolock: bool,
         entropy: &mut dyn Entropy,
     ) -> Result<Self, LockError> {
-        let encrypted = aead::encrypt(&unlock.0, MAGIC, &keys.to_bytes(), entropy)
-            .ok_or(LockError::Corrupt { reason: "the keys are too large to encrypt" })?;
+        let encrypted =
+            aead::encrypt(&unlock.0, MAGIC, &keys.to_bytes(), entropy).ok_or(LockError::Corrupt {
+                reason: "the keys are too large to encrypt",
+            })?;
         let stored_key = (!autolock).then(|| unlock.clone());
-        Ok(Self { check: unlock.check(), stored_unlock_key: stored_key, encrypted })
+        Ok(Self {
+            check: unlock.check(),
+            stored_unlock_key: stored_key,
+            encrypted,
+        })
     }
 
     /// Returns whether an operator must supply the unlock key.
@@ -167,7 +184,9 @@ impl KeyFile {
     /// contains no unlock key because autolock is enabled.
     pub fn open(&self) -> Result<ManagerKeys, LockError> {
         let key = self.stored_unlock_key.as_ref().ok_or(LockError::Locked)?;
-        self.open_with(key)?.ok_or(LockError::Corrupt { reason: "the keys failed their integrity check" })
+        self.open_with(key)?.ok_or(LockError::Corrupt {
+            reason: "the keys failed their integrity check",
+        })
     }
 
     /// Returns the stored unlock key. Fails if the file is locked.
@@ -182,18 +201,22 @@ impl KeyFile {
         }
         match self.open_with(key)? {
             Some(keys) => Ok(keys),
-            None if key.check() == self.check => {
-                Err(LockError::Corrupt { reason: "the keys failed their integrity check" })
-            }
+            None if key.check() == self.check => Err(LockError::Corrupt {
+                reason: "the keys failed their integrity check",
+            }),
             None => Err(LockError::WrongKey),
         }
     }
 
     /// Decrypts the keys. Returns `None` if `key` is wrong or the ciphertext was modified.
     fn open_with(&self, key: &UnlockKey) -> Result<Option<ManagerKeys>, LockError> {
-        let Some(bytes) = aead::decrypt(&key.0, MAGIC, &self.encrypted) else { return Ok(None) };
+        let Some(bytes) = aead::decrypt(&key.0, MAGIC, &self.encrypted) else {
+            return Ok(None);
+        };
         let keys = ManagerKeys::from_bytes(&bytes);
-        keys.map(Some).ok_or(LockError::Corrupt { reason: "the decrypted keys have an unknown format" })
+        keys.map(Some).ok_or(LockError::Corrupt {
+            reason: "the decrypted keys have an unknown format",
+        })
     }
 
     /// Serializes the key file. The fields are the magic bytes, a flag byte, the unlock key (only if the flag is 1), a
@@ -211,9 +234,12 @@ impl KeyFile {
 
     /// Parses the output of [`Self::to_bytes`]. Fails if the header is invalid or truncated.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, LockError> {
-        const TRUNCATED: LockError = LockError::Corrupt { reason: "the file is truncated" };
-        let rest =
-            bytes.strip_prefix(MAGIC).ok_or(LockError::Corrupt { reason: "the file header is invalid" })?;
+        const TRUNCATED: LockError = LockError::Corrupt {
+            reason: "the file is truncated",
+        };
+        let rest = bytes.strip_prefix(MAGIC).ok_or(LockError::Corrupt {
+            reason: "the file header is invalid",
+        })?;
         let (stored_key, rest) = match rest.split_first().ok_or(TRUNCATED)? {
             (0, rest) => (None, rest),
             (1, rest) => {
@@ -227,7 +253,11 @@ impl KeyFile {
             }
         };
         let (check, encrypted) = rest.split_first_chunk::<CHECK_LEN>().ok_or(TRUNCATED)?;
-        Ok(Self { check: *check, stored_unlock_key: stored_key, encrypted: encrypted.to_vec() })
+        Ok(Self {
+            check: *check,
+            stored_unlock_key: stored_key,
+            encrypted: encrypted.to_vec(),
+        })
     }
 }
 

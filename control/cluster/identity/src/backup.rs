@@ -15,7 +15,7 @@
 //! | rest | The ciphertext and the 16-byte tag |
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use zeroize::Zeroizing;
 
 use crate::aead::{self, KEY_LEN, SymmetricKey};
@@ -36,14 +36,23 @@ pub struct KdfCost {
 
 impl KdfCost {
     /// The key derivation cost for a human-chosen passphrase, as recommended by RFC 9106, section 4.
-    pub const PASSPHRASE: Self = Self { memory_kib: 64 << 10, passes: 3 };
+    pub const PASSPHRASE: Self = Self {
+        memory_kib: 64 << 10,
+        passes: 3,
+    };
 
     /// The minimum key derivation cost. Use it only for a passphrase with 256 random bits, which cannot be guessed.
-    pub const RANDOM_KEY: Self = Self { memory_kib: 8 * LANES, passes: 1 };
+    pub const RANDOM_KEY: Self = Self {
+        memory_kib: 8 * LANES,
+        passes: 1,
+    };
 
     /// The highest cost that a backup's header may specify. The key is derived before the header can be authenticated,
     /// so without a limit a forged file could exhaust memory or CPU time.
-    const MAX: Self = Self { memory_kib: 256 << 10, passes: 8 };
+    const MAX: Self = Self {
+        memory_kib: 256 << 10,
+        passes: 8,
+    };
 }
 
 /// An error from encrypting or decrypting a backup.
@@ -73,16 +82,25 @@ pub fn encrypt(
 ) -> Result<Vec<u8>, BackupError> {
     let salt = entropy.next_u128().to_be_bytes();
     let (key, check) = derive_key(passphrase, &salt, cost)?;
-    let header =
-        [MAGIC.as_slice(), &cost.memory_kib.to_be_bytes(), &cost.passes.to_be_bytes(), &salt, &check]
-            .concat();
+    let header = [
+        MAGIC.as_slice(),
+        &cost.memory_kib.to_be_bytes(),
+        &cost.passes.to_be_bytes(),
+        &salt,
+        &check,
+    ]
+    .concat();
     let encrypted = aead::encrypt(&key, &header, snapshot, entropy).ok_or(BackupError::TooLarge)?;
     Ok([header, encrypted].concat())
 }
 
 /// Fails unless `start`, the beginning of a file, has the magic bytes of a backup.
 pub fn check_format(start: &[u8]) -> Result<(), BackupError> {
-    if start.starts_with(MAGIC) { Ok(()) } else { Err(BackupError::UnknownFormat) }
+    if start.starts_with(MAGIC) {
+        Ok(())
+    } else {
+        Err(BackupError::UnknownFormat)
+    }
 }
 
 /// Returns the snapshot in the backup `file`. Fails if the passphrase is wrong or the file was changed in any way.
@@ -153,15 +171,21 @@ mod tests {
     fn backup_from_independent_implementation_decrypts() {
         let sample = "TUVTSEJBSzEAAABAAAAAAjhxG7Pmvyu6g6pR7lahVBdKhx+SjID4lGZ19LX1aqnh\
                       kgoiHJ2OptvtzUePkJe+JDPaYiQ/1qDEZ+AAedzRt68wcokwelkD7yFQvlsR";
-        assert_eq!(*decrypt(&BASE64_STANDARD.decode(sample).unwrap(), KEY).unwrap(), SNAPSHOT);
+        assert_eq!(
+            *decrypt(&BASE64_STANDARD.decode(sample).unwrap(), KEY).unwrap(),
+            SNAPSHOT
+        );
     }
 
     #[test]
     fn truncated_or_extended_backup_is_rejected() {
         let file = file();
         for length in 0..file.len() {
-            let expected =
-                if length < MAGIC.len() { BackupError::UnknownFormat } else { BackupError::Corrupt };
+            let expected = if length < MAGIC.len() {
+                BackupError::UnknownFormat
+            } else {
+                BackupError::Corrupt
+            };
             assert_eq!(decrypt(&file[..length], KEY), Err(expected), "{length} bytes");
         }
         assert_eq!(decrypt(&[file, vec![0]].concat(), KEY), Err(BackupError::Corrupt));
@@ -182,7 +206,10 @@ mod tests {
         for (memory_kib, passes) in [((256 << 10) + 1, 1), (32, 9), (u32::MAX, u32::MAX), (0, 0)] {
             let mut file = file();
             file[8..16].copy_from_slice(&[memory_kib, passes].map(u32::to_be_bytes).concat());
-            assert_eq!(decrypt(&file, KEY), Err(BackupError::UnsupportedCost { memory_kib, passes }));
+            assert_eq!(
+                decrypt(&file, KEY),
+                Err(BackupError::UnsupportedCost { memory_kib, passes })
+            );
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
@@ -34,7 +34,10 @@ impl RootCertificate {
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
             .map_err(IdentityError::certificate("cannot parse the root certificate"))?;
-        let root = Self { pem: pem.to_owned(), der };
+        let root = Self {
+            pem: pem.to_owned(),
+            der,
+        };
         root.parsed()?;
         Ok(root)
     }
@@ -62,12 +65,17 @@ impl RootCertificate {
     /// Returns this root's subject and public key, which identify it as the issuer of other certificates.
     pub fn issuer(&self) -> Result<Issuer, IdentityError> {
         let read = self.parsed()?;
-        Ok(Issuer { subject: read.subject().as_raw().to_vec(), public_key: read.public_key().raw.to_vec() })
+        Ok(Issuer {
+            subject: read.subject().as_raw().to_vec(),
+            public_key: read.public_key().raw.to_vec(),
+        })
     }
 
     pub(crate) fn parsed(&self) -> Result<X509Certificate<'_>, IdentityError> {
         let parsed = X509Certificate::from_der(&self.der);
-        Ok(parsed.map_err(IdentityError::certificate("cannot parse the root certificate"))?.1)
+        Ok(parsed
+            .map_err(IdentityError::certificate("cannot parse the root certificate"))?
+            .1)
     }
 }
 
@@ -143,18 +151,29 @@ fn single_attribute<'a>(
     mut values: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>,
 ) -> Result<&'a str, IdentityError> {
     let (Some(value), None) = (values.next(), values.next()) else {
-        return Err(IdentityError::InvalidSubject { field, value: String::new() });
+        return Err(IdentityError::InvalidSubject {
+            field,
+            value: String::new(),
+        });
     };
-    value.as_str().map_err(IdentityError::certificate("cannot parse the certificate subject"))
+    value
+        .as_str()
+        .map_err(IdentityError::certificate("cannot parse the certificate subject"))
 }
 
 fn parsed<T: std::str::FromStr>(field: &'static str, text: &str) -> Result<T, IdentityError> {
-    text.parse().map_err(|_| IdentityError::InvalidSubject { field, value: text.to_owned() })
+    text.parse().map_err(|_| IdentityError::InvalidSubject {
+        field,
+        value: text.to_owned(),
+    })
 }
 
 fn role(text: &str) -> Result<Role, IdentityError> {
     [Role::Manager, Role::Worker]
         .into_iter()
         .find(|role| organizational_unit(*role) == text)
-        .ok_or_else(|| IdentityError::InvalidSubject { field: "OU", value: text.to_owned() })
+        .ok_or_else(|| IdentityError::InvalidSubject {
+            field: "OU",
+            value: text.to_owned(),
+        })
 }

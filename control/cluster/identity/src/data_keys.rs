@@ -5,7 +5,7 @@
 //!
 //! Invariant: there is always a newest key, and key IDs are unique.
 
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use zeroize::Zeroizing;
 
 use crate::aead::{self, KEY_LEN, SymmetricKey};
@@ -25,14 +25,19 @@ type DataKey = (u32, SymmetricKey);
 
 impl std::fmt::Debug for DataKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("DataKeys").field(&self.iter().map(|(number, _)| number).collect::<Vec<_>>()).finish()
+        f.debug_tuple("DataKeys")
+            .field(&self.iter().map(|(number, _)| number).collect::<Vec<_>>())
+            .finish()
     }
 }
 
 impl DataKeys {
     /// Generates a manager's first key, with ID 1.
     pub fn create(entropy: &mut dyn Entropy) -> Self {
-        Self { older: Vec::new(), newest: (1, aead::new_key(entropy)) }
+        Self {
+            older: Vec::new(),
+            newest: (1, aead::new_key(entropy)),
+        }
     }
 
     /// Generates a new current key and keeps the previous one for decryption.
@@ -62,7 +67,9 @@ impl DataKeys {
 
     /// Serializes each key as its ID followed by its bytes, with the newest key last.
     pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity((NUMBER_LEN + KEY_LEN) * (self.older.len() + 1)));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(
+            (NUMBER_LEN + KEY_LEN) * (self.older.len() + 1),
+        ));
         for (number, key) in self.iter() {
             bytes.extend_from_slice(&number.to_be_bytes());
             bytes.extend_from_slice(key);

@@ -52,12 +52,18 @@ pub enum IdentityError {
     File { path: PathBuf, source: io::Error },
     /// A file has invalid contents.
     #[error("{path} is corrupt: {source}")]
-    Corrupt { path: PathBuf, source: Box<IdentityError> },
+    Corrupt {
+        path: PathBuf,
+        source: Box<IdentityError>,
+    },
 }
 
 impl IdentityError {
     /// Returns a closure for `map_err` that wraps an error's message in [`IdentityError::Certificate`].
     pub(crate) fn certificate<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> Self {
-        move |error| Self::Certificate { what, reason: error.to_string() }
+        move |error| Self::Certificate {
+            what,
+            reason: error.to_string(),
+        }
     }
 }

@@ -128,9 +128,9 @@ impl IdentityDir {
     /// Loads a manager's key file. Returns `None` if it does not exist, as on a worker.
     pub fn load_keys(&self) -> Result<Option<KeyFile>, IdentityError> {
         match self.read(KEYS) {
-            Ok(bytes) => {
-                KeyFile::from_bytes(&bytes).map(Some).map_err(|error| self.corrupt(KEYS, error.into()))
-            }
+            Ok(bytes) => KeyFile::from_bytes(&bytes)
+                .map(Some)
+                .map_err(|error| self.corrupt(KEYS, error.into())),
             Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -146,7 +146,9 @@ impl IdentityDir {
 
     fn read(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         let path = self.path.join(name);
-        fs::read(&path).map(Zeroizing::new).map_err(|source| IdentityError::File { path, source })
+        fs::read(&path)
+            .map(Zeroizing::new)
+            .map_err(|source| IdentityError::File { path, source })
     }
 
     /// Reads a text file, verifies its trailing checksum line, and returns the text without that line.
@@ -168,7 +170,10 @@ impl IdentityDir {
     }
 
     fn write_text(&self, name: &str, text: &str) -> Result<(), IdentityError> {
-        self.write(name, Zeroizing::new([text, &checksum_line(text)].concat()).as_bytes())
+        self.write(
+            name,
+            Zeroizing::new([text, &checksum_line(text)].concat()).as_bytes(),
+        )
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
@@ -189,7 +194,10 @@ impl IdentityDir {
     }
 
     fn corrupt(&self, name: &str, source: IdentityError) -> IdentityError {
-        IdentityError::Corrupt { path: self.path.join(name), source: Box::new(source) }
+        IdentityError::Corrupt {
+            path: self.path.join(name),
+            source: Box::new(source),
+        }
     }
 }
 
@@ -200,15 +208,18 @@ fn checksum_line(text: &str) -> String {
 }
 
 fn invalid_contents(reason: &str) -> IdentityError {
-    IdentityError::Certificate { what: "invalid file contents", reason: reason.to_owned() }
+    IdentityError::Certificate {
+        what: "invalid file contents",
+        reason: reason.to_owned(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{FileExt, PermissionsExt};
 
-    use mesh_core::id::NodeId;
-    use mesh_core::spec::Role;
+    use mesh_model::id::NodeId;
+    use mesh_model::spec::Role;
 
     use super::*;
     use crate::autolock::{ManagerKeys, UnlockKey};
@@ -221,7 +232,10 @@ mod tests {
 
     fn key_file(identity: &NodeIdentity, autolock: bool) -> KeyFile {
         let mut entropy = Counting::default();
-        let keys = ManagerKeys { data: DataKeys::create(&mut entropy), node_pem: identity.to_pem().clone() };
+        let keys = ManagerKeys {
+            data: DataKeys::create(&mut entropy),
+            node_pem: identity.to_pem().clone(),
+        };
         KeyFile::encrypt(&keys, &UnlockKey::new(&mut entropy), autolock, &mut entropy).unwrap()
     }
 
@@ -263,7 +277,10 @@ mod tests {
         assert!(files.load_keys().unwrap().is_some_and(|keys| keys.is_locked()));
         files.save_keys(&key_file(&identity, false)).unwrap();
         let opened = files.load_keys().unwrap().unwrap().open().unwrap();
-        assert_eq!(NodeIdentity::from_pem(&opened.node_pem).unwrap().peer(), identity.peer());
+        assert_eq!(
+            NodeIdentity::from_pem(&opened.node_pem).unwrap().peer(),
+            identity.peer()
+        );
         // Save the identity in the way that a worker does, as after a demotion. No manager key file may remain.
         files.save_node(&identity).unwrap();
         assert!(files.load_keys().unwrap().is_none());
@@ -276,15 +293,27 @@ mod tests {
         let other = authority();
         let identity = node(&other, 1, Role::Worker);
         let key = node(&other, 1, Role::Worker).to_pem().clone();
-        let swapped = [&identity.to_pem()[..identity.to_pem().len() / 2], &key[key.len() / 2..]].concat();
+        let swapped = [
+            &identity.to_pem()[..identity.to_pem().len() / 2],
+            &key[key.len() / 2..],
+        ]
+        .concat();
         files.save_node(&identity).unwrap();
-        for text in ["", "-----BEGIN CERTIFICATE-----\nAAAA\n", &swapped, other.root().pem()] {
+        for text in [
+            "",
+            "-----BEGIN CERTIFICATE-----\nAAAA\n",
+            &swapped,
+            other.root().pem(),
+        ] {
             for name in [NODE, KEYS] {
                 fs::write(files.path.join(name), text).unwrap();
             }
             let errors = [files.load_node().unwrap_err(), files.load_keys().unwrap_err()];
             for (error, name) in errors.iter().zip([NODE, KEYS]) {
-                assert!(error.to_string().contains(&format!("identity/{name} is corrupt")), "{error}");
+                assert!(
+                    error.to_string().contains(&format!("identity/{name} is corrupt")),
+                    "{error}"
+                );
             }
         }
         fs::write(files.path.join(TRUST), other.root().pem().repeat(2)).unwrap();
@@ -317,7 +346,8 @@ mod tests {
         let file = OpenOptions::new().write(true).open(path).unwrap();
         for bit in 0..good.len() * 8 {
             let at = u64::try_from(bit / 8).unwrap();
-            file.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at).unwrap();
+            file.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at)
+                .unwrap();
             assert!(is_refused_or_same(), "bit {bit} of {}", path.display());
             file.write_all_at(&good[bit / 8..=bit / 8], at).unwrap();
         }
@@ -327,15 +357,26 @@ mod tests {
     fn flipped_bit_in_key_file_is_detected_or_harmless() {
         let mut entropy = Counting::default();
         let identity = node(&authority(), 1, Role::Manager);
-        let keys = ManagerKeys { data: DataKeys::create(&mut entropy), node_pem: identity.to_pem().clone() };
+        let keys = ManagerKeys {
+            data: DataKeys::create(&mut entropy),
+            node_pem: identity.to_pem().clone(),
+        };
         let unlock = UnlockKey::new(&mut entropy);
         for autolock in [false, true] {
-            let good = KeyFile::encrypt(&keys, &unlock, autolock, &mut entropy).unwrap().to_bytes();
+            let good = KeyFile::encrypt(&keys, &unlock, autolock, &mut entropy)
+                .unwrap()
+                .to_bytes();
             for bit in 0..good.len() * 8 {
                 let mut bytes = good.to_vec();
                 bytes[bit / 8] ^= 1 << (bit % 8);
-                let Ok(file) = KeyFile::from_bytes(&bytes) else { continue };
-                let opened = if file.is_locked() { file.unlock(&unlock) } else { file.open() };
+                let Ok(file) = KeyFile::from_bytes(&bytes) else {
+                    continue;
+                };
+                let opened = if file.is_locked() {
+                    file.unlock(&unlock)
+                } else {
+                    file.open()
+                };
                 let same = |found: ManagerKeys| {
                     found.node_pem == keys.node_pem && found.data.to_bytes() == keys.data.to_bytes()
                 };

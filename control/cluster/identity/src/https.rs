@@ -6,13 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mesh_core::certificates::renewal_time;
-use mesh_core::content::Secret;
-use mesh_core::id::ClusterId;
-use mesh_core::object::{HttpsKeys, Issued, Issuer};
-use mesh_core::route::Host;
-use mesh_core::secret::SecretString;
-use mesh_core::time::Timestamp;
+use mesh_model::content::Secret;
+use mesh_model::id::ClusterId;
+use mesh_model::object::{HttpsKeys, Issued, Issuer, renewal_time};
+use mesh_model::route::Host;
+use mesh_model::secret::SecretString;
+use mesh_model::time::Timestamp;
 use rcgen::{CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -73,13 +72,26 @@ pub fn sign(keys: &HttpsKeys, host: &Host, now: Timestamp) -> Result<Issued, Ide
     const WHAT: &str = "cannot sign the HTTPS certificate";
     let ca = CertificateAuthority::load(RootCertificate::from_pem(&keys.root)?, keys.signing_key.expose())?;
     // RFC 5280 limits a common name to 64 characters.
-    let name = if host.as_str().len() <= 64 { host.as_str() } else { "mesh" };
+    let name = if host.as_str().len() <= 64 {
+        host.as_str()
+    } else {
+        "mesh"
+    };
     let mut params = leaf_params(name, vec![host.to_string()], ExtendedKeyUsagePurpose::ServerAuth)?;
     set_validity(&mut params, system_time(now), VALIDITY);
     let key = new_key()?;
-    let chain = params.signed_by(&key, &ca.issuer).map_err(IdentityError::certificate(WHAT))?.pem();
-    check(chain.as_bytes(), key.serialize_pem().as_bytes(), host, Issuer::Internal, now)
-        .map_err(IdentityError::certificate(WHAT))
+    let chain = params
+        .signed_by(&key, &ca.issuer)
+        .map_err(IdentityError::certificate(WHAT))?
+        .pem();
+    check(
+        chain.as_bytes(),
+        key.serialize_pem().as_bytes(),
+        host,
+        Issuer::Internal,
+        now,
+    )
+    .map_err(IdentityError::certificate(WHAT))
 }
 
 /// Generates a P-256 key in PEM.
@@ -94,15 +106,23 @@ pub fn signing_request(host: &Host, key: &SecretString) -> Result<Vec<u8>, Ident
         params.serialize_request(&KeyPair::from_pem(key.expose())?)
     });
     Ok(request
-        .map_err(IdentityError::certificate("cannot create a certificate signing request"))?
+        .map_err(IdentityError::certificate(
+            "cannot create a certificate signing request",
+        ))?
         .der()
         .to_vec())
 }
 
 /// Reads a user's own certificate from a secret that holds both the chain and the key. Fails like [`check`].
 pub fn import(secret: &Secret, host: &Host, now: Timestamp) -> Result<Issued, ChainError> {
-    let pem = secret.spec.data.expose();
-    check(pem, pem, host, Issuer::Secret(secret.id), now)
+    let pem = mesh_text::decode(secret.spec.data.expose());
+    check(
+        pem.as_bytes(),
+        pem.as_bytes(),
+        host,
+        Issuer::Secret(secret.id),
+        now,
+    )
 }
 
 /// Parses a PEM chain and key, and drops all other text. Fails unless they match, cover `host` and are valid `now`.
@@ -113,14 +133,21 @@ pub fn check(
     issuer: Issuer,
     now: Timestamp,
 ) -> Result<Issued, ChainError> {
-    let all: Vec<_> =
-        CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| ChainError::Chain)?;
+    let all: Vec<_> = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<_, _>>()
+        .map_err(|_| ChainError::Chain)?;
     let chain: String = all.iter().map(|der| pem("CERTIFICATE", der)).collect();
-    let leaf = all.first().filter(|_| chain.len() <= CHAIN_MAX).ok_or(ChainError::Chain)?;
+    let leaf = all
+        .first()
+        .filter(|_| chain.len() <= CHAIN_MAX)
+        .ok_or(ChainError::Chain)?;
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf).map_err(|_| ChainError::Chain)?;
     let covers = |name: &GeneralName<'_>| {
-        let GeneralName::DNSName(name) = name else { return false };
-        name.parse::<Host>().is_ok_and(|name| name == *host || Some(name) == host.wildcard())
+        let GeneralName::DNSName(name) = name else {
+            return false;
+        };
+        name.parse::<Host>()
+            .is_ok_and(|name| name == *host || Some(name) == host.wildcard())
     };
     let names = leaf.subject_alternative_name().ok().flatten();
     if !names.is_some_and(|it| it.value.general_names.iter().any(covers)) {
@@ -130,7 +157,10 @@ pub fn check(
     let [not_before, not_after] = [from, until]
         .map(|time| Timestamp::ZERO + Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
     if !(not_before - CLOCK_SKEW..not_after).contains(&now) {
-        return Err(ChainError::Validity { from: from.to_string(), until: until.to_string() });
+        return Err(ChainError::Validity {
+            from: from.to_string(),
+            until: until.to_string(),
+        });
     }
     let der = PrivateKeyDer::from_pem_slice(key).map_err(|_| ChainError::Key)?;
     let label = match der {
@@ -139,8 +169,13 @@ pub fn check(
         _ => "PRIVATE KEY",
     };
     let key = SecretString::new(pem(label, der.secret_der()));
-    let signer = provider().key_provider.load_private_key(der).map_err(|_| ChainError::Key)?;
-    CertifiedKey::new(all.clone(), signer).keys_match().map_err(|_| ChainError::KeyMismatch)?;
+    let signer = provider()
+        .key_provider
+        .load_private_key(der)
+        .map_err(|_| ChainError::Key)?;
+    CertifiedKey::new(all.clone(), signer)
+        .keys_match()
+        .map_err(|_| ChainError::KeyMismatch)?;
     Ok(Issued {
         chain,
         key,
@@ -153,7 +188,10 @@ pub fn check(
 
 fn pem(label: &str, der: &[u8]) -> String {
     let lines: Vec<_> = der.chunks(48).map(|chunk| STANDARD.encode(chunk)).collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
+    format!(
+        "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+        lines.join("\n")
+    )
 }
 
 #[cfg(test)]
@@ -167,17 +205,29 @@ mod tests {
         let issued = sign(&keys, &"*.shop.test".parse().unwrap(), now).unwrap();
         let read = |key: &str, host: &str, now| {
             let text = format!("comment\n{key}{}", issued.chain);
-            check(text.as_bytes(), text.as_bytes(), &host.parse().unwrap(), Issuer::Internal, now)
+            check(
+                text.as_bytes(),
+                text.as_bytes(),
+                &host.parse().unwrap(),
+                Issuer::Internal,
+                now,
+            )
         };
         let key = issued.key.expose();
         assert_eq!(read(key, "a.shop.test", now), Ok(issued.clone()));
         assert_eq!(read("", "a.shop.test", now), Err(ChainError::Key));
-        assert_eq!(read(keys.signing_key.expose(), "a.shop.test", now), Err(ChainError::KeyMismatch));
+        assert_eq!(
+            read(keys.signing_key.expose(), "a.shop.test", now),
+            Err(ChainError::KeyMismatch)
+        );
         for host in ["shop.test", "a.b.shop.test", "*.a.shop.test"] {
             assert!(matches!(read(key, host, now), Err(ChainError::Host(_))), "{host}");
         }
         for time in [now - VALIDITY, now + VALIDITY] {
-            assert!(matches!(read(key, "a.shop.test", time), Err(ChainError::Validity { .. })));
+            assert!(matches!(
+                read(key, "a.shop.test", time),
+                Err(ChainError::Validity { .. })
+            ));
         }
     }
 }

@@ -83,12 +83,14 @@ impl PeerRejection {
 
     fn from_certificate_error(error: &CertificateError) -> Option<Self> {
         match error {
-            CertificateError::ExpiredContext { time, not_after } => {
-                Some(Self::Expired { expires_at: (*not_after).into(), now: (*time).into() })
-            }
-            CertificateError::NotValidYetContext { time, not_before } => {
-                Some(Self::NotYetValid { issued_at: (*not_before).into(), now: (*time).into() })
-            }
+            CertificateError::ExpiredContext { time, not_after } => Some(Self::Expired {
+                expires_at: (*not_after).into(),
+                now: (*time).into(),
+            }),
+            CertificateError::NotValidYetContext { time, not_before } => Some(Self::NotYetValid {
+                issued_at: (*not_before).into(),
+                now: (*time).into(),
+            }),
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 Some(Self::NotManager)
             }
@@ -99,9 +101,11 @@ impl PeerRejection {
 
     fn from_alert(alert: AlertDescription, own: &PeerIdentity, now: UnixSeconds) -> Option<Self> {
         match alert {
-            AlertDescription::CertificateExpired => {
-                Some(Self::OwnNotValid { issued_at: own.issued_at(), expires_at: own.expires_at(), now })
-            }
+            AlertDescription::CertificateExpired => Some(Self::OwnNotValid {
+                issued_at: own.issued_at(),
+                expires_at: own.expires_at(),
+                now,
+            }),
             AlertDescription::UnknownCA => Some(Self::OwnOtherCluster),
             _ => None,
         }
@@ -110,12 +114,14 @@ impl PeerRejection {
     /// Converts the rejection to a rustls error, which also determines the alert sent to the peer.
     pub(crate) fn into_tls(self) -> rustls::Error {
         let error = match self {
-            Self::Expired { expires_at, now } => {
-                CertificateError::ExpiredContext { time: now.unix(), not_after: expires_at.unix() }
-            }
-            Self::NotYetValid { issued_at, now } => {
-                CertificateError::NotValidYetContext { time: now.unix(), not_before: issued_at.unix() }
-            }
+            Self::Expired { expires_at, now } => CertificateError::ExpiredContext {
+                time: now.unix(),
+                not_after: expires_at.unix(),
+            },
+            Self::NotYetValid { issued_at, now } => CertificateError::NotValidYetContext {
+                time: now.unix(),
+                not_before: issued_at.unix(),
+            },
             Self::NotManager => CertificateError::NotValidForName,
             Self::OtherCluster => CertificateError::UnknownIssuer,
             Self::OwnNotValid { .. } | Self::ClockSkew { .. } | Self::OwnOtherCluster => {

@@ -74,16 +74,25 @@ impl Trust {
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .build()
             .map_err(IdentityError::certificate(WHAT))?;
-        Ok(Self { bundle: Arc::new(bundle), servers, clients })
+        Ok(Self {
+            bundle: Arc::new(bundle),
+            servers,
+            clients,
+        })
     }
 }
 
 impl Current {
     fn new(own: NodeIdentity, trust: Trust) -> Self {
-        let chain =
-            std::iter::once(own.certificate().clone()).chain(trust.bundle.presented_chain()).collect();
+        let chain = std::iter::once(own.certificate().clone())
+            .chain(trust.bundle.presented_chain())
+            .collect();
         let certified_key = Arc::new(CertifiedKey::new(chain, Arc::clone(&own.key)));
-        Self { own, trust, certified_key }
+        Self {
+            own,
+            trust,
+            certified_key,
+        }
     }
 }
 
@@ -101,7 +110,10 @@ impl ReloadableTls {
         clock: Arc<dyn TimeProvider>,
     ) -> Result<Self, IdentityError> {
         let current = Current::new(identity.clone(), Trust::new(trust)?);
-        Ok(Self { current: Arc::new(ArcSwap::from_pointee(current)), clock })
+        Ok(Self {
+            current: Arc::new(ArcSwap::from_pointee(current)),
+            clock,
+        })
     }
 
     /// Presents `identity` in all future TLS handshakes.
@@ -110,13 +122,15 @@ impl ReloadableTls {
     /// certificate from the new root. The certificate chain that this node presents includes a cross-signed CA
     /// certificate, which is taken from the trust bundle.
     pub fn set_identity(&self, identity: &NodeIdentity) {
-        self.current.rcu(|now| Current::new(identity.clone(), now.trust.clone()));
+        self.current
+            .rcu(|now| Current::new(identity.clone(), now.trust.clone()));
     }
 
     /// Replaces the trusted roots for all future handshakes. Fails if a root cannot be used as a trust anchor.
     pub fn set_trust(&self, bundle: TrustBundle) -> Result<(), IdentityError> {
         let trust = Trust::new(bundle)?;
-        self.current.rcu(|now| Current::new(now.own.clone(), trust.clone()));
+        self.current
+            .rcu(|now| Current::new(now.own.clone(), trust.clone()));
         Ok(())
     }
 
@@ -139,7 +153,9 @@ impl ReloadableTls {
     pub fn server_config(&self) -> Result<ServerConfig, IdentityError> {
         let mut config = ServerConfig::builder_with_details(provider(), Arc::clone(&self.clock))
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(IdentityError::certificate("cannot create the TLS server configuration"))?
+            .map_err(IdentityError::certificate(
+                "cannot create the TLS server configuration",
+            ))?
             .with_client_cert_verifier(Arc::new(self.clone()))
             .with_cert_resolver(Arc::new(self.clone()));
         config.alpn_protocols = vec![ALPN.to_vec()];
@@ -152,7 +168,9 @@ impl ReloadableTls {
     pub fn client_config(&self) -> Result<ClientConfig, IdentityError> {
         let mut config = ClientConfig::builder_with_details(provider(), Arc::clone(&self.clock))
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(IdentityError::certificate("cannot create the TLS client configuration"))?
+            .map_err(IdentityError::certificate(
+                "cannot create the TLS client configuration",
+            ))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.clone()))
             .with_client_cert_resolver(Arc::new(self.clone()));

@@ -84,8 +84,14 @@ impl RenewalSchedule {
     /// differs between nodes, which spreads the load on the managers.
     pub fn plan(certificate: &CertificateDer<'_>, salt: u128) -> Result<Self, IdentityError> {
         let identity = PeerIdentity::from_der(certificate)?;
-        let digest = Sha256::new().chain_update(certificate).chain_update(salt.to_be_bytes()).finalize();
-        let jitter = digest.iter().take(4).fold(0u32, |number, byte| (number << 8) | u32::from(*byte));
+        let digest = Sha256::new()
+            .chain_update(certificate)
+            .chain_update(salt.to_be_bytes())
+            .finalize();
+        let jitter = digest
+            .iter()
+            .take(4)
+            .fold(0u32, |number, byte| (number << 8) | u32::from(*byte));
         Ok(Self::between(identity.issued_at(), identity.expires_at(), jitter))
     }
 
@@ -100,7 +106,11 @@ impl RenewalSchedule {
             / i128::from(u32::MAX);
         let after = lifetime * (early + more) / 1_000_000;
         Self {
-            due: UnixSeconds(issued_at.0.saturating_add(i64::try_from(after).unwrap_or(i64::MAX))),
+            due: UnixSeconds(
+                issued_at
+                    .0
+                    .saturating_add(i64::try_from(after).unwrap_or(i64::MAX)),
+            ),
             expires_at,
         }
     }
@@ -137,7 +147,10 @@ impl PeerIdentity {
             return Err(PeerRejection::Expired { expires_at, now });
         }
         if now.until(valid_from) > MAX_CLOCK_SKEW {
-            return Err(PeerRejection::NotYetValid { issued_at: self.issued_at(), now });
+            return Err(PeerRejection::NotYetValid {
+                issued_at: self.issued_at(),
+                now,
+            });
         }
         Ok(())
     }

@@ -4,8 +4,8 @@ use std::io::{Read, Result as IoResult, Write};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mesh_core::id::{ClusterId, Entropy, NodeId};
-use mesh_core::spec::Role;
+use mesh_model::id::{ClusterId, Entropy, NodeId};
+use mesh_model::spec::Role;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, Error, ServerConfig, ServerConnection};
 
@@ -31,8 +31,14 @@ pub(crate) fn node_issued_at(
 ) -> NodeIdentity {
     let request = CertificateRequest::create().unwrap();
     let subject = (NodeId::from_bits(id), role, ClusterId::from_bits(1));
-    let certificate =
-        authority.issue(&request.request_pem, subject, issued_at, NODE_CERTIFICATE_VALIDITY).unwrap();
+    let certificate = authority
+        .issue(
+            &request.request_pem,
+            subject,
+            issued_at,
+            NODE_CERTIFICATE_VALIDITY,
+        )
+        .unwrap();
     NodeIdentity::new(&certificate, &request.key_pem).unwrap()
 }
 
@@ -78,8 +84,15 @@ pub(crate) fn run_handshake(
     let got = server.reader().read(&mut read).unwrap_or(0);
     read.truncate(got);
     let first = |shown: Option<&[CertificateDer<'static>]>| shown.and_then(<[_]>::first).cloned();
-    let presented_certificates = [first(client.peer_certificates()), first(server.peer_certificates())];
-    Handshake { client: client_result, server: server_result.map(|_: Vec<u8>| read), presented_certificates }
+    let presented_certificates = [
+        first(client.peer_certificates()),
+        first(server.peer_certificates()),
+    ];
+    Handshake {
+        client: client_result,
+        server: server_result.map(|_: Vec<u8>| read),
+        presented_certificates,
+    }
 }
 
 /// Runs a TLS handshake in which the client also sends `secret`. Returns the data that the server received. If both

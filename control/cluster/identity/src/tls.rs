@@ -7,7 +7,7 @@
 use std::sync::{Arc, LazyLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use mesh_core::spec::Role;
+use mesh_model::spec::Role;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -59,7 +59,9 @@ pub struct NodeIdentity {
 
 impl std::fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NodeIdentity").field("peer", &self.peer).finish_non_exhaustive()
+        f.debug_struct("NodeIdentity")
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
     }
 }
 
@@ -81,7 +83,12 @@ impl NodeIdentity {
             .map_err(IdentityError::certificate("cannot parse the node's private key"))?;
         let presented =
             CertifiedKey::from_der(vec![certificate.clone()], key, &provider()).map_err(key_pair_error)?;
-        Ok(Self { pem: Zeroizing::new(pem.to_owned()), key: presented.key, certificate, peer })
+        Ok(Self {
+            pem: Zeroizing::new(pem.to_owned()),
+            key: presented.key,
+            certificate,
+            peer,
+        })
     }
 
     /// Returns the certificate and the private key as one PEM string, so that they can be stored and replaced together.
@@ -91,14 +98,23 @@ impl NodeIdentity {
 
     /// Returns the encoded keys of the node's tunnel, which are empty if none were added.
     pub fn overlay_keys(&self) -> Vec<u8> {
-        let text = self.pem.lines().find_map(|line| line.strip_prefix(Self::OVERLAY_KEYS));
-        text.and_then(|text| BASE64_STANDARD.decode(text).ok()).unwrap_or_default()
+        let text = self
+            .pem
+            .lines()
+            .find_map(|line| line.strip_prefix(Self::OVERLAY_KEYS));
+        text.and_then(|text| BASE64_STANDARD.decode(text).ok())
+            .unwrap_or_default()
     }
 
     /// Makes `keys` part of [`Self::to_pem`], so that they are stored and protected like the TLS key.
     pub fn set_overlay_keys(&mut self, keys: &[u8]) {
         if self.overlay_keys() != keys {
-            let pem = self.pem.split(Self::OVERLAY_KEYS).next().unwrap_or_default().trim_end();
+            let pem = self
+                .pem
+                .split(Self::OVERLAY_KEYS)
+                .next()
+                .unwrap_or_default()
+                .trim_end();
             let text = Zeroizing::new(BASE64_STANDARD.encode(keys));
             self.pem = Zeroizing::new([pem, "\n", Self::OVERLAY_KEYS, &text, "\n"].concat());
         }
@@ -133,7 +149,8 @@ pub(crate) fn verify_server<T>(
     chain: impl FnOnce(UnixTime) -> Result<T, rustls::Error>,
 ) -> Result<T, rustls::Error> {
     let (peer, verified) = verify_chain(certificate, now, chain)?;
-    peer.check_validity(UnixSeconds::from(now)).map_err(PeerRejection::into_tls)?;
+    peer.check_validity(UnixSeconds::from(now))
+        .map_err(PeerRejection::into_tls)?;
     Ok(verified)
 }
 
@@ -188,7 +205,9 @@ macro_rules! verify_tls13_signatures {
             _cert: &CertificateDer<'_>,
             _signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("TLS 1.2 is not supported between nodes".to_owned()))
+            Err(rustls::Error::General(
+                "TLS 1.2 is not supported between nodes".to_owned(),
+            ))
         }
 
         fn verify_tls13_signature(
@@ -202,7 +221,9 @@ macro_rules! verify_tls13_signatures {
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            provider().signature_verification_algorithms.supported_schemes()
+            provider()
+                .signature_verification_algorithms
+                .supported_schemes()
         }
     };
 }
@@ -215,7 +236,9 @@ pub(crate) use verify_tls13_signatures;
 pub fn joiner_config(root: RootDigest, own: Option<&ReloadableTls>) -> Result<ClientConfig, IdentityError> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(IdentityError::certificate("cannot create the TLS configuration for joining the cluster"))?
+        .map_err(IdentityError::certificate(
+            "cannot create the TLS configuration for joining the cluster",
+        ))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(PinnedRoot { root }));
     let mut config = match own {
@@ -239,11 +262,17 @@ impl PinnedRoot {
         let root = presented
             .iter()
             .find(|certificate| digest(certificate) == self.root)
-            .ok_or_else(|| refused(IdentityError::FingerprintMismatch { expected: self.root.to_string() }))?;
+            .ok_or_else(|| {
+                refused(IdentityError::FingerprintMismatch {
+                    expected: self.root.to_string(),
+                })
+            })?;
         let mut roots = RootCertStore::empty();
         roots
             .add(root.clone())
-            .map_err(IdentityError::certificate("cannot use the root certificate as a trust anchor"))
+            .map_err(IdentityError::certificate(
+                "cannot use the root certificate as a trust anchor",
+            ))
             .map_err(refused)?;
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mesh_core::base36;
-use mesh_core::id::Entropy;
-use mesh_core::secret::SecretString;
+use mesh_model::base36;
+use mesh_model::id::Entropy;
+use mesh_model::secret::SecretString;
 
 use crate::error::IdentityError;
 
@@ -42,7 +42,11 @@ impl TokenSecret {
 
     /// Compares two secrets in constant time.
     pub fn matches(&self, other: &Self) -> bool {
-        let difference = self.0.iter().zip(other.0).fold(0, |seen, (ours, theirs)| seen | (ours ^ theirs));
+        let difference = self
+            .0
+            .iter()
+            .zip(other.0)
+            .fold(0, |seen, (ours, theirs)| seen | (ours ^ theirs));
         std::hint::black_box(difference) == 0
     }
 }
@@ -108,7 +112,10 @@ impl FromStr for JoinToken {
         }
         let root = base36::parse(digest)
             .ok_or_else(|| refused("the token's digest is not a 256-bit base36 number"))?;
-        Ok(Self { root: RootDigest(root), secret: secret.parse()? })
+        Ok(Self {
+            root: RootDigest(root),
+            secret: secret.parse()?,
+        })
     }
 }
 
@@ -117,14 +124,20 @@ mod tests {
     use super::*;
 
     fn token() -> JoinToken {
-        JoinToken { root: RootDigest([0xab; 32]), secret: TokenSecret::from_random(7) }
+        JoinToken {
+            root: RootDigest([0xab; 32]),
+            secret: TokenSecret::from_random(7),
+        }
     }
 
     #[test]
     fn token_round_trips_in_swarm_format() {
         let text = token().to_string();
         let parts: Vec<&str> = text.split('-').collect();
-        assert_eq!((parts[0], parts[1], parts[2].len(), parts[3].len()), ("SWMTKN", "1", 50, 25));
+        assert_eq!(
+            (parts[0], parts[1], parts[2].len(), parts[3].len()),
+            ("SWMTKN", "1", 50, 25)
+        );
         let read: JoinToken = text.parse().unwrap();
         assert_eq!(read.root, token().root);
         assert!(read.secret.matches(&token().secret));

@@ -45,7 +45,10 @@ impl TrustBundle {
         if !signed_by(cross.der(), &old)? || public_key(cross.der())? != public_key(new.der())? {
             return Err(IdentityError::CrossSignature);
         }
-        Ok(Self { root: old, rotation: Some(RootRotation { new, cross }) })
+        Ok(Self {
+            root: old,
+            rotation: Some(RootRotation { new, cross }),
+        })
     }
 
     /// Iterates over the trusted roots. During a rotation, the old root comes first.
@@ -80,15 +83,18 @@ impl TrustBundle {
     /// join token contains only a root's digest.
     pub(crate) fn presented_chain(&self) -> impl Iterator<Item = CertificateDer<'static>> {
         let cross = self.rotation.as_ref().map(|rotation| &rotation.cross);
-        cross.into_iter().chain(self.roots()).map(|certificate| certificate.der().clone())
+        cross
+            .into_iter()
+            .chain(self.roots())
+            .map(|certificate| certificate.der().clone())
     }
 
     pub(crate) fn store(&self) -> Result<RootCertStore, IdentityError> {
         let mut store = RootCertStore::empty();
         for root in self.roots() {
-            store
-                .add(root.der().clone())
-                .map_err(IdentityError::certificate("cannot use the root certificate as a trust anchor"))?;
+            store.add(root.der().clone()).map_err(IdentityError::certificate(
+                "cannot use the root certificate as a trust anchor",
+            ))?;
         }
         Ok(store)
     }
@@ -96,8 +102,14 @@ impl TrustBundle {
     /// Encodes the bundle as PEM: either the single root, or the old root, the new root and the cross-signed
     /// certificate.
     pub fn to_pem(&self) -> String {
-        let rotation = self.rotation.iter().flat_map(|rotation| [&rotation.new, &rotation.cross]);
-        std::iter::once(&self.root).chain(rotation).map(RootCertificate::pem).collect()
+        let rotation = self
+            .rotation
+            .iter()
+            .flat_map(|rotation| [&rotation.new, &rotation.cross]);
+        std::iter::once(&self.root)
+            .chain(rotation)
+            .map(RootCertificate::pem)
+            .collect()
     }
 
     /// Parses the output of [`Self::to_pem`]. Fails unless `pem` contains either a single root certificate or the three
@@ -106,7 +118,8 @@ impl TrustBundle {
         const WHAT: &str = "cannot parse the trusted root certificates";
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes())
             .map(|der| {
-                der.map_err(IdentityError::certificate(WHAT)).and_then(|der| RootCertificate::from_der(&der))
+                der.map_err(IdentityError::certificate(WHAT))
+                    .and_then(|der| RootCertificate::from_der(&der))
             })
             .collect::<Result<Vec<_>, _>>()?;
         match <[_; 3]>::try_from(certificates) {
@@ -133,8 +146,9 @@ fn signed_by(certificate: &CertificateDer<'_>, root: &RootCertificate) -> Result
 }
 
 fn public_key(certificate: &CertificateDer<'_>) -> Result<Vec<u8>, IdentityError> {
-    let (_, certificate) = parse_x509_certificate(certificate)
-        .map_err(IdentityError::certificate("cannot parse a certificate to extract its public key"))?;
+    let (_, certificate) = parse_x509_certificate(certificate).map_err(IdentityError::certificate(
+        "cannot parse a certificate to extract its public key",
+    ))?;
     Ok(certificate.public_key().raw.to_vec())
 }
 

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mesh_core::id::ClusterId;
-use mesh_core::name::Name;
-use mesh_core::secret::SecretString;
-use mesh_core::user::Users;
+use mesh_model::id::ClusterId;
+use mesh_model::name::Name;
+use mesh_model::secret::SecretString;
+use mesh_model::user::Users;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -46,13 +46,20 @@ impl UserAuthority {
         let ca =
             CertificateAuthority::self_signed(root_params("mesh-user-ca", &cluster.to_string(), 0), now)?;
         let (root, signing_key) = (ca.root().pem().to_owned(), SecretString::new(ca.key_pem()));
-        Ok(Users { root, signing_key, ..Users::default() })
+        Ok(Users {
+            root,
+            signing_key,
+            ..Users::default()
+        })
     }
 
     /// Loads the stored CA. Fails if its certificate or key is invalid.
     pub fn load(users: &Users) -> Result<Self, IdentityError> {
-        CertificateAuthority::load(RootCertificate::from_pem(&users.root)?, users.signing_key.expose())
-            .map(Self)
+        CertificateAuthority::load(
+            RootCertificate::from_pem(&users.root)?,
+            users.signing_key.expose(),
+        )
+        .map(Self)
     }
 
     /// Issues a certificate for the public key in a PEM certificate signing request (CSR). The certificate is valid
@@ -71,7 +78,10 @@ impl UserAuthority {
         let certificate = params
             .signed_by(&parse_request(request_pem)?.public_key, &self.0.issuer)
             .map_err(IdentityError::certificate("cannot sign the user certificate"))?;
-        Ok(UserCertificate { pem: certificate.pem(), fingerprint: fingerprint(certificate.der()) })
+        Ok(UserCertificate {
+            pem: certificate.pem(),
+            fingerprint: fingerprint(certificate.der()),
+        })
     }
 
     /// Returns a TLS 1.3 server configuration that requires a client certificate from this CA. The caller must still
@@ -84,9 +94,13 @@ impl UserAuthority {
         let key = new_key()?;
         let mut params = leaf_params("meshd", names, ExtendedKeyUsagePurpose::ServerAuth)?;
         set_validity(&mut params, now, ROOT_VALIDITY);
-        let certificate = params.signed_by(&key, &self.0.issuer).map_err(IdentityError::certificate(WHAT))?;
+        let certificate = params
+            .signed_by(&key, &self.0.issuer)
+            .map_err(IdentityError::certificate(WHAT))?;
         let mut roots = RootCertStore::empty();
-        roots.add(self.0.root().der().clone()).map_err(IdentityError::certificate(WHAT))?;
+        roots
+            .add(self.0.root().der().clone())
+            .map_err(IdentityError::certificate(WHAT))?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(IdentityError::certificate(WHAT))?;
@@ -94,7 +108,10 @@ impl UserAuthority {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(IdentityError::certificate(WHAT))?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(vec![certificate.into()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())
+            .with_single_cert(
+                vec![certificate.into()],
+                PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+            )
             .map_err(IdentityError::certificate(WHAT))?;
         // Disable session resumption, so that every connection proves possession of the user's key.
         config.send_tls13_tickets = 0;

@@ -13,11 +13,11 @@ pub mod layer;
 mod tests;
 
 use axum::http::HeaderValue;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::Node;
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_identity::{PeerIdentity, PeerRejection, UnixSeconds};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::object::Node;
+use mesh_model::spec::Role;
 use tonic::Status;
 
 pub use self::layer::Authorizer;
@@ -73,8 +73,13 @@ impl Access {
     /// Returns the access level that is required for a request to `path`. Returns `None` if `path` is neither a known
     /// gRPC method nor an API path.
     pub fn of(path: &str) -> Option<Self> {
-        let api = path.strip_prefix(API_PREFIX).is_some_and(|rest| rest.starts_with('/'));
-        let listed = TABLE.iter().find(|(call, _)| *call == path).map(|(_, access)| *access);
+        let api = path
+            .strip_prefix(API_PREFIX)
+            .is_some_and(|rest| rest.starts_with('/'));
+        let listed = TABLE
+            .iter()
+            .find(|(call, _)| *call == path)
+            .map(|(_, access)| *access);
         listed.or(api.then_some(Self::Manager))
     }
 }
@@ -90,7 +95,11 @@ pub struct Caller {
 
 /// Returns the caller that the [`layer`] stored in `request`. Fails with `Unauthenticated` if the caller is anonymous.
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
-    request.extensions().get::<Caller>().copied().ok_or_else(|| Denied::Anonymous.into())
+    request
+        .extensions()
+        .get::<Caller>()
+        .copied()
+        .ok_or_else(|| Denied::Anonymous.into())
 }
 
 /// The parts of an incoming request that authorization depends on.
@@ -193,7 +202,9 @@ impl Authorized {
     pub fn recheck(&self, store: &Store) -> Result<(), Denied> {
         let forwarder = self.requirements.first().filter(|_| self.forwarded);
         forwarder.map_or(Ok(()), |(forwarder, _)| check_forwarder(store, *forwarder))?;
-        self.requirements.iter().try_for_each(|(caller, access)| check(store, *caller, *access))
+        self.requirements
+            .iter()
+            .try_for_each(|(caller, access)| check(store, *caller, *access))
     }
 }
 
@@ -217,8 +228,13 @@ impl View<'_> {
 /// Authorizes a call, or returns the reason for rejecting it.
 pub fn admit(view: View<'_>, call: Call<'_>, now: UnixSeconds) -> Result<Authorized, Denied> {
     let store = view.store;
-    let access = Access::of(call.path).ok_or_else(|| Denied::Unknown { path: call.path.to_owned() })?;
-    let peer = call.certificate.map(|certificate| identify(certificate, view.cluster, now)).transpose()?;
+    let access = Access::of(call.path).ok_or_else(|| Denied::Unknown {
+        path: call.path.to_owned(),
+    })?;
+    let peer = call
+        .certificate
+        .map(|certificate| identify(certificate, view.cluster, now))
+        .transpose()?;
     if let (Some((forwarder, Ok(()))), Some(header)) = (&peer, call.on_behalf)
         && access != Access::Member
         && forwarder.role == Role::Manager
@@ -227,14 +243,20 @@ pub fn admit(view: View<'_>, call: Call<'_>, now: UnixSeconds) -> Result<Authori
         let caller = forwarded_caller(store, header)?;
         let admitted = admit_caller(view, caller.map(|caller| (caller, Ok(()))), access)?;
         let requirements = [vec![(*forwarder, Access::Manager)], admitted.requirements].concat();
-        return Ok(Authorized { requirements, forwarded: true, ..admitted });
+        return Ok(Authorized {
+            requirements,
+            forwarded: true,
+            ..admitted
+        });
     }
     // Reject a renewal or rejoin by a Raft member that presents a worker certificate, because the call would return a
     // manager certificate. The real member already has a manager certificate, so the worker certificate is a leftover
     // from before a promotion or a `swarm restore --replace-node`.
     let is_raft_member = |id| store.node(id).is_some_and(|node| node.manager.is_some());
     if (call.path == RENEW || access == Access::Anyone)
-        && peer.as_ref().is_some_and(|(caller, _)| caller.role == Role::Worker && is_raft_member(caller.node))
+        && peer
+            .as_ref()
+            .is_some_and(|(caller, _)| caller.role == Role::Worker && is_raft_member(caller.node))
     {
         return Err(Denied::Worker);
     }
@@ -259,21 +281,31 @@ fn identify(certificate: &PeerIdentity, cluster: ClusterId, now: UnixSeconds) ->
         PeerRejection::Expired { expires_at, now } => Denied::Expired { expires_at, now },
         other => Denied::NotYetValid(other),
     });
-    Ok((Caller { node: certificate.node, role: certificate.role }, valid))
+    Ok((
+        Caller {
+            node: certificate.node,
+            role: certificate.role,
+        },
+        valid,
+    ))
 }
 
 /// Parses the original caller from the header of a forwarded call. The forwarding manager has already checked that
 /// caller's certificate.
 fn forwarded_caller(store: &Store, header: &HeaderValue) -> Result<Option<Caller>, Denied> {
-    let unreadable =
-        || Denied::InvalidHeader { text: String::from_utf8_lossy(header.as_bytes()).into_owned() };
+    let unreadable = || Denied::InvalidHeader {
+        text: String::from_utf8_lossy(header.as_bytes()).into_owned(),
+    };
     let text = header.to_str().map_err(|_| unreadable())?;
     if text == ANONYMOUS {
         return Ok(None);
     }
     let node: NodeId = text.parse().map_err(|_| unreadable())?;
     let manages = store.node(node).is_some_and(|node| is_manager(node));
-    Ok(Some(Caller { node, role: if manages { Role::Manager } else { Role::Worker } }))
+    Ok(Some(Caller {
+        node,
+        role: if manages { Role::Manager } else { Role::Worker },
+    }))
 }
 
 fn admit_caller(view: View<'_>, peer: Option<Identified>, access: Access) -> Result<Authorized, Denied> {
@@ -281,7 +313,11 @@ fn admit_caller(view: View<'_>, peer: Option<Identified>, access: Access) -> Res
     if access == Access::Anyone {
         let caller = peer.map(|(caller, _)| caller);
         caller.map_or(Ok(()), |caller| check(store, caller, Access::Node))?;
-        return Ok(Authorized { caller, requirements: Vec::new(), forwarded });
+        return Ok(Authorized {
+            caller,
+            requirements: Vec::new(),
+            forwarded,
+        });
     }
     let (caller, valid) = peer.ok_or(Denied::Anonymous)?;
     valid?;
@@ -289,10 +325,18 @@ fn admit_caller(view: View<'_>, peer: Option<Identified>, access: Access) -> Res
         if view.knows_leader() || caller.role != Role::Manager {
             check(store, caller, Access::Manager)?;
         }
-        return Ok(Authorized { caller: Some(caller), requirements: Vec::new(), forwarded });
+        return Ok(Authorized {
+            caller: Some(caller),
+            requirements: Vec::new(),
+            forwarded,
+        });
     }
     check(store, caller, access)?;
-    Ok(Authorized { caller: Some(caller), requirements: vec![(caller, access)], forwarded })
+    Ok(Authorized {
+        caller: Some(caller),
+        requirements: vec![(caller, access)],
+        forwarded,
+    })
 }
 
 /// Checks that the node that forwarded a call is still a manager.
@@ -313,9 +357,16 @@ fn check(store: &Store, caller: Caller, access: Access) -> Result<(), Denied> {
         return Ok(());
     }
     let Some(node) = store.node(caller.node) else {
-        let mut originals = store.backups().into_iter().flat_map(|it| it.original_nodes.iter().flatten());
+        let mut originals = store
+            .backups()
+            .into_iter()
+            .flat_map(|it| it.original_nodes.iter().flatten());
         let is_original = originals.any(|it| it.id == caller.node);
-        return Err(if is_original { Denied::Rehearsal } else { Denied::Removed { node: caller.node } });
+        return Err(if is_original {
+            Denied::Rehearsal
+        } else {
+            Denied::Removed { node: caller.node }
+        });
     };
     if wants_manager && !is_manager(node) {
         return Err(Denied::Demoted { node: caller.node });

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mesh_core::id::NodeId;
 use mesh_core::leader::{Convergence, Event};
+use mesh_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -35,10 +35,14 @@ impl ConvergenceWatch {
     /// the store, so this method notifies the loop that the log has reached `known`.
     pub async fn wait(mut self, known: u64, index: u64, limit: Duration) -> ConvergenceStatus {
         match timeout(limit, self.converge(known, index)).await {
-            Ok(true) => ConvergenceStatus { converged: true, waiting: Vec::new() },
-            Ok(false) | Err(_) => {
-                ConvergenceStatus { converged: false, waiting: self.nodes.borrow().waiting(index) }
-            }
+            Ok(true) => ConvergenceStatus {
+                converged: true,
+                waiting: Vec::new(),
+            },
+            Ok(false) | Err(_) => ConvergenceStatus {
+                converged: false,
+                waiting: self.nodes.borrow().waiting(index),
+            },
         }
     }
 
@@ -48,10 +52,19 @@ impl ConvergenceWatch {
     /// Before waiting, this function notifies the leader's event loop that the log has advanced to the index `known`.
     /// The caller must obtain `known` from a completed Raft read.
     async fn converge(&mut self, known: u64, index: u64) -> bool {
-        let Some(leader) = self.leader.borrow().clone() else { return false };
-        if leader.put_local(Input::Event(Event::CaughtUp { index: known })).await.is_err() {
+        let Some(leader) = self.leader.borrow().clone() else {
+            return false;
+        };
+        if leader
+            .put_local(Input::Event(Event::CaughtUp { index: known }))
+            .await
+            .is_err()
+        {
             return false;
         }
-        self.nodes.wait_for(|nodes| nodes.has_converged(index)).await.is_ok()
+        self.nodes
+            .wait_for(|nodes| nodes.has_converged(index))
+            .await
+            .is_ok()
     }
 }

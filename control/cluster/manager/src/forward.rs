@@ -15,7 +15,7 @@ use axum::body::Body;
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Extensions, HeaderValue, Request, Response, Version};
 use hyper::client::conn::http2::SendRequest;
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 use mesh_raft::{Members, Raft, RaftRole, RaftStatus};
 use rustls::ClientConfig;
 use tokio::sync::Mutex;
@@ -85,7 +85,11 @@ pub enum TrafficClass {
 impl TrafficClass {
     /// Returns the traffic class of a node's gRPC call to `path`.
     fn of_call(path: &str) -> Self {
-        if path.starts_with("/mesh.v1.Images/") { Self::Images } else { Self::Nodes }
+        if path.starts_with("/mesh.v1.Images/") {
+            Self::Images
+        } else {
+            Self::Nodes
+        }
     }
 }
 
@@ -139,7 +143,16 @@ impl LeaderClient {
     /// Creates a client that finds the leader through `raft` and connects to it with `tls`.
     pub fn new(raft: Raft, tls: Arc<ClientConfig>) -> Self {
         let [nodes, images, users] = std::array::from_fn(|_| Mutex::new(None));
-        Self { inner: Arc::new(Inner { raft, tls, nodes, images, users, closed: CancellationToken::new() }) }
+        Self {
+            inner: Arc::new(Inner {
+                raft,
+                tls,
+                nodes,
+                images,
+                users,
+                closed: CancellationToken::new(),
+            }),
+        }
     }
 
     /// Aborts the requests in flight and stops forwarding new ones.
@@ -183,7 +196,8 @@ impl LeaderClient {
                 Ok(sender) => sender,
                 Err(error) => {
                     last = error;
-                    self.wait_for_leader_change(leader, Instant::now() + RECONNECT_DELAY).await;
+                    self.wait_for_leader_change(leader, Instant::now() + RECONNECT_DELAY)
+                        .await;
                     continue;
                 }
             };
@@ -241,7 +255,11 @@ impl LeaderClient {
         leader: Leader,
         deadline: Instant,
     ) -> Result<SendRequest<Body>, ForwardError> {
-        if let Some(sender) = self.link(class).try_lock().ok().and_then(|link| link.as_ref()?.sender(leader))
+        if let Some(sender) = self
+            .link(class)
+            .try_lock()
+            .ok()
+            .and_then(|link| link.as_ref()?.sender(leader))
         {
             return Ok(sender);
         }
@@ -251,9 +269,16 @@ impl LeaderClient {
         // The connection also carries the heartbeats of forwarded sessions, so it runs at high priority.
         let client = self.clone();
         let connecting = mesh_rpc::priority::control().spawn(async move {
-            client.inner.closed.run_until_cancelled(client.connect(class, leader, deadline)).await
+            client
+                .inner
+                .closed
+                .run_until_cancelled(client.connect(class, leader, deadline))
+                .await
         });
-        let timed_out = |_| ForwardError::Unreachable { addr: leader.addr, error: TIMED_OUT.to_owned() };
+        let timed_out = |_| ForwardError::Unreachable {
+            addr: leader.addr,
+            error: TIMED_OUT.to_owned(),
+        };
         let connected = timeout_at(deadline, connecting).await.map_err(timed_out)?;
         connected.ok().flatten().unwrap_or(Err(ForwardError::NoLeader))
     }
@@ -267,7 +292,10 @@ impl LeaderClient {
         deadline: Instant,
     ) -> Result<SendRequest<Body>, ForwardError> {
         let slot = self.link(class);
-        let unreachable = |error: String| ForwardError::Unreachable { addr: leader.addr, error };
+        let unreachable = |error: String| ForwardError::Unreachable {
+            addr: leader.addr,
+            error,
+        };
         let overdue = |_| unreachable(TIMED_OUT.to_owned());
         let mut cached = timeout_at(deadline, slot.lock()).await.map_err(overdue)?;
         if let Some(sender) = cached.as_ref().and_then(|link| link.sender(leader)) {
@@ -284,7 +312,9 @@ impl LeaderClient {
             () = self.wait_for_leader_change(leader, deadline) => return Err(unreachable("leadership changed while connecting".to_owned())),
         };
         let link = link.map_err(|error| unreachable(error.to_string()))?;
-        let sender = link.sender(leader).ok_or_else(|| unreachable("connection closed".to_owned()))?;
+        let sender = link
+            .sender(leader)
+            .ok_or_else(|| unreachable("connection closed".to_owned()))?;
         *cached = Some(link);
         Ok(sender)
     }
@@ -303,7 +333,10 @@ fn current_responder(raft: &Raft, state: &RaftStatus, members: &Members) -> Opti
         // local handler returns the appropriate error.
         (RaftRole::Leader | RaftRole::Stopped, _) => Some(Responder::Local),
         (RaftRole::Follower, Some(id)) => {
-            let addr = members.get(id).and_then(|member| member.addr).or_else(|| addr_in_store(raft, id));
+            let addr = members
+                .get(id)
+                .and_then(|member| member.addr)
+                .or_else(|| addr_in_store(raft, id));
             addr.map(|addr| Responder::Leader(Leader { id, addr }))
         }
         (RaftRole::Follower, None) | (RaftRole::Candidate, _) => None,
@@ -315,7 +348,9 @@ fn current_responder(raft: &Raft, state: &RaftStatus, members: &Members) -> Opti
 pub(crate) fn addr_in_store(raft: &Raft, id: u64) -> Option<SocketAddr> {
     let store = raft.store();
     let mut managers = store.nodes().filter_map(|node| node.manager.as_ref());
-    managers.find(|manager| manager.raft_id == id).map(|manager| manager.addr)
+    managers
+        .find(|manager| manager.raft_id == id)
+        .map(|manager| manager.addr)
 }
 
 /// The original values of the request fields that forwarding overwrites. They are restored if the request is not sent
@@ -363,7 +398,13 @@ mod tests {
 
     #[test]
     fn image_transfers_and_agent_sessions_use_separate_connections() {
-        assert_eq!(TrafficClass::of_call("/mesh.v1.Images/Fetch"), TrafficClass::Images);
-        assert_eq!(TrafficClass::of_call("/mesh.v1.Dispatcher/Session"), TrafficClass::Nodes);
+        assert_eq!(
+            TrafficClass::of_call("/mesh.v1.Images/Fetch"),
+            TrafficClass::Images
+        );
+        assert_eq!(
+            TrafficClass::of_call("/mesh.v1.Dispatcher/Session"),
+            TrafficClass::Nodes
+        );
     }
 }

@@ -10,13 +10,13 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
 use mesh_core::command::{Refusal, leave_cluster};
-use mesh_core::id::{NodeId, SessionId};
 use mesh_core::leader::{Actions, Convergence, Event, Leader, SessionEnd, Source};
-use mesh_core::object::NodeDescription;
 use mesh_core::store::{Store, Transaction};
-use mesh_core::time::SteadyClock;
+use mesh_model::assignment::{AssignmentDigest, AssignmentUpdate};
+use mesh_model::id::{NodeId, SessionId};
+use mesh_model::object::NodeDescription;
+use mesh_model::time::SteadyClock;
 use mesh_process::essential;
 use mesh_raft::{CommitStream, Committed, Raft, RaftRole, TransactError};
 use mesh_rpc::clock::{self, now};
@@ -56,7 +56,7 @@ pub struct Opened {
     /// session.
     pub held: Option<AssignmentDigest>,
     /// The tasks that the node has been asked to run, if the message lists them.
-    pub tasks: Option<Vec<mesh_core::assignment::HeldTask>>,
+    pub tasks: Option<Vec<mesh_model::assignment::HeldTask>>,
     /// The queue of messages to the agent. The value is `None` if the agent sent `Hello` again on an open session,
     /// because that session already has a queue.
     pub outbound: Option<Outbound>,
@@ -138,7 +138,10 @@ struct Term<'a> {
     lost: Vec<(NodeId, SessionId)>,
     /// Channel for the results of Raft proposals. Each result is the log index of the committed entry, or `None` on
     /// failure.
-    outcomes: (mpsc::UnboundedSender<Option<u64>>, mpsc::UnboundedReceiver<Option<u64>>),
+    outcomes: (
+        mpsc::UnboundedSender<Option<u64>>,
+        mpsc::UnboundedReceiver<Option<u64>>,
+    ),
     /// Publishes how far each node has applied the store's changes, for [`crate::convergence::ConvergenceWatch`].
     convergence: &'a watch::Sender<Convergence>,
     /// The clock that supplies the current time to the `Leader` state machine.
@@ -214,7 +217,10 @@ impl<'a> Term<'a> {
     fn committed(&mut self, committed: &Committed) -> bool {
         if committed.index > self.seen && !committed.replaced {
             self.seen = committed.index;
-            self.step(Event::Committed { index: committed.index, changes: committed.changes.clone() });
+            self.step(Event::Committed {
+                index: committed.index,
+                changes: committed.changes.clone(),
+            });
         }
         !committed.replaced
     }
@@ -223,7 +229,12 @@ impl<'a> Term<'a> {
     /// a snapshot replaced the store.
     async fn drain_commits(&mut self) -> bool {
         for _ in 0..self.changes.len() {
-            if !self.changes.recv().await.is_ok_and(|committed| self.committed(&committed)) {
+            if !self
+                .changes
+                .recv()
+                .await
+                .is_ok_and(|committed| self.committed(&committed))
+            {
                 return false;
             }
         }
@@ -253,14 +264,32 @@ impl<'a> Term<'a> {
     /// Registers an agent's session and returns the `SessionOpened` event for it. Returns `None` if the agent has
     /// repeated its `Hello` message, but the session has already ended.
     fn opened(&mut self, opened: Opened) -> Option<Event> {
-        let Opened { node, session, description, addr, data_path_addr, source, held, tasks, outbound } =
-            opened;
-        self.sessions.extend(outbound.map(|outbound| (session, (node, outbound))));
+        let Opened {
+            node,
+            session,
+            description,
+            addr,
+            data_path_addr,
+            source,
+            held,
+            tasks,
+            outbound,
+        } = opened;
+        self.sessions
+            .extend(outbound.map(|outbound| (session, (node, outbound))));
         if let Some(tasks) = tasks.filter(|_| self.sessions.contains_key(&session)) {
             self.step(Event::TasksHeld { node, tasks });
         }
         let description = Box::new(description);
-        let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
+        let event = Event::SessionOpened {
+            node,
+            session,
+            description,
+            addr,
+            data_path_addr,
+            source,
+            held,
+        };
         Some(event).filter(|_| self.sessions.contains_key(&session))
     }
 
@@ -269,9 +298,14 @@ impl<'a> Term<'a> {
     fn step(&mut self, event: Event) {
         let mut next = Some(event);
         while let Some(event) = next {
-            let actions = self.leader.step(event, self.clock.now(clock::read()), &mut SystemEntropy);
+            let actions = self
+                .leader
+                .step(event, self.clock.now(clock::read()), &mut SystemEntropy);
             self.execute(actions);
-            next = self.lost.pop().map(|(node, session)| Event::SessionClosed { node, session });
+            next = self
+                .lost
+                .pop()
+                .map(|(node, session)| Event::SessionClosed { node, session });
         }
         let reached = self.leader.convergence();
         self.convergence.send_if_modified(|known| {
@@ -285,8 +319,16 @@ impl<'a> Term<'a> {
 
     fn execute(&mut self, actions: Actions) {
         // Ignore `wake_at`. The event loop sleeps until `Leader::next_stall_check`, which takes it into account.
-        let Actions { propose, oversized, send, acknowledge, close, overdue, throttled, wake_at: _ } =
-            actions;
+        let Actions {
+            propose,
+            oversized,
+            send,
+            acknowledge,
+            close,
+            overdue,
+            throttled,
+            wake_at: _,
+        } = actions;
         for node in throttled {
             limits::reached(TASK_STATUSES, node);
         }
@@ -303,16 +345,24 @@ impl<'a> Term<'a> {
             }
         }
         if self.batch.wait(Instant::now()).is_zero() {
-            for (session, update) in self.batch.flush(Instant::now(), self.leader.store().services().count())
+            for (session, update) in self
+                .batch
+                .flush(Instant::now(), self.leader.store().services().count())
             {
                 self.assign(session, &update);
             }
         }
         for (session, number) in acknowledge {
-            self.send_to_agent(session, manager_message::Kind::Acknowledged(StatusesAcknowledged { number }));
+            self.send_to_agent(
+                session,
+                manager_message::Kind::Acknowledged(StatusesAcknowledged { number }),
+            );
         }
         for (session, end) in close {
-            let close = Close { reason: end.to_string(), same_manager: end == SessionEnd::Adopted };
+            let close = Close {
+                reason: end.to_string(),
+                same_manager: end == SessionEnd::Adopted,
+            };
             self.send_to_agent(session, manager_message::Kind::Close(close));
             if let (Some((node, _)), SessionEnd::Description(Refusal::OverLimit { .. })) =
                 (self.sessions.remove(&session), end)
@@ -324,20 +374,26 @@ impl<'a> Term<'a> {
     }
 
     fn assign(&mut self, session: SessionId, update: &AssignmentUpdate) {
-        self.send_to_agent(session, manager_message::Kind::Assignments(envelope::seal(update)));
+        self.send_to_agent(
+            session,
+            manager_message::Kind::Assignments(envelope::seal(update)),
+        );
     }
 
     /// Queues a message for an agent. Drops the session if its queue is full or closed, so the agent has to open a new
     /// one.
     fn send_to_agent(&mut self, session: SessionId, kind: manager_message::Kind) {
-        let Some((_, outbound)) = self.sessions.get(&session) else { return };
+        let Some((_, outbound)) = self.sessions.get(&session) else {
+            return;
+        };
         if outbound.send(ManagerMessage { kind: Some(kind) }).is_err() {
             self.drop_session(session);
         }
     }
 
     fn drop_session(&mut self, session: SessionId) {
-        self.lost.extend(self.sessions.remove(&session).map(|(node, _)| (node, session)));
+        self.lost
+            .extend(self.sessions.remove(&session).map(|(node, _)| (node, session)));
     }
 
     /// Proposes the transactions in order in a background task, which sends each result to `outcomes`.
@@ -374,5 +430,9 @@ async fn mark_node_left(raft: Raft, id: NodeId) {
 
 /// Returns the `address:port` of each manager in the store.
 pub fn managers(store: &Store) -> Vec<String> {
-    store.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.addr.to_string()).collect()
+    store
+        .nodes()
+        .filter_map(|node| node.manager.as_ref())
+        .map(|manager| manager.addr.to_string())
+        .collect()
 }

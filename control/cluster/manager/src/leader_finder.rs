@@ -56,14 +56,20 @@ async fn query_leader(raft: &Raft, own: u64, tls: &Arc<ClientConfig>) -> Option<
     let members = raft.members().borrow().clone();
     let others = members.iter().filter(|(id, _)| *id != own);
     let addrs = others.filter_map(|(id, member)| member.addr.or_else(|| addr_in_store(raft, id)));
-    let responses: FuturesUnordered<_> =
-        addrs.map(|addr| timeout(QUERY_TIMEOUT, query_manager(addr, Arc::clone(tls)))).collect();
-    let mut leaders = responses.filter_map(async |response| response.ok().flatten()).boxed();
+    let responses: FuturesUnordered<_> = addrs
+        .map(|addr| timeout(QUERY_TIMEOUT, query_manager(addr, Arc::clone(tls))))
+        .collect();
+    let mut leaders = responses
+        .filter_map(async |response| response.ok().flatten())
+        .boxed();
     leaders.next().await
 }
 
 async fn query_manager(addr: SocketAddr, tls: Arc<ClientConfig>) -> Option<u64> {
     let channel = connect_with(addr.to_string(), tls, Liveness::QUICK).await.ok()?;
-    let response = ManagersClient::new(channel).members(MembersRequest {}).await.ok()?;
+    let response = ManagersClient::new(channel)
+        .members(MembersRequest {})
+        .await
+        .ok()?;
     Some(response.get_ref().leader).filter(|leader| *leader != 0)
 }

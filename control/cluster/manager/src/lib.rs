@@ -4,34 +4,26 @@
 //! This crate does the I/O for the pure state machines in `mesh-core`. It uses `mesh-raft` for the replicated store and
 //! `mesh-rpc` for gRPC over mutual TLS. It does not depend on a container runtime, the dataplane or DNS.
 //!
-//! The daemon starts everything with [`manager::Manager::start`]. These tasks are active only on the leader:
-//!
-//! - [`leader`] passes events to the core and executes the resulting actions.
-//! - [`role_reconciler`] keeps the Raft membership in line with the node roles.
-//! - [`root_rotation`] completes rotations of the root certificate.
-//! - [`volume_mover`] copies the volumes that move between nodes.
-//! - `canary_analyzer` collects the traffic counters for automatic canary updates.
-//! - [`rediscovery`] sends the manager addresses to nodes that have no session.
+//! The daemon starts everything with [`manager::Manager::start`]. On the leader, [`leader`] passes events to the core and
+//! executes the resulting actions. All other background work is in [`jobs`], for example the backups
+//! ([`jobs::backups`]), the checks for problems ([`jobs::monitor`]) and the moves of volumes.
 //!
 //! An incoming call is checked by [`authorize`], sent to the leader by [`forward`] if necessary, and handled by one of
 //! the [`rpc_services`]. A manager with a failing disk uses [`leader_finder`] to learn where to forward calls. Raft
-//! messages leave through [`transport`], and the leader calls nodes through [`node_clients`].
+//! messages leave through [`transport`], and the leader calls nodes through [`node_clients`]. [`image_finder`] and
+//! [`volume_finder`] look up what the nodes store.
 
 pub mod authorize;
-mod canary_analyzer;
+pub mod commit;
 pub mod convergence;
 pub mod forward;
-pub mod https_certificates;
 pub mod image_finder;
+pub mod jobs;
 pub mod leader;
 pub mod leader_finder;
-pub mod leadership;
 mod limits;
 pub mod manager;
 pub mod node_clients;
-pub mod rediscovery;
-pub mod role_reconciler;
-pub mod root_rotation;
 pub mod rpc_services;
 pub mod transport;
-pub mod volume_mover;
+pub mod volume_finder;

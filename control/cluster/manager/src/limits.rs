@@ -1,7 +1,7 @@
 //! The resources of the leader of which each node may use only a part. `meshctl doctor` names the nodes that reach a
 //! limit.
 
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 use mesh_process::limits::Resource;
 
 pub const NODE_REPORTS: Resource = Resource {
@@ -43,5 +43,7 @@ pub fn reached(resource: Resource, node: NodeId) {
 #[cfg(test)]
 pub fn is_listed(resource: Resource, node: NodeId) -> bool {
     let owner = format!("node {node}");
-    mesh_process::limits::recent().contains(&mesh_process::limits::ReachedLimit { resource, owner })
+    mesh_process::limits::recent()
+        .iter()
+        .any(|it| it.resource == resource && it.owner == owner)
 }

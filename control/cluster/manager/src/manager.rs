@@ -1,4 +1,4 @@
-//! Starts and stops the background tokio tasks of a manager: the leader's control loops, the Raft transport and the
+//! Starts and stops the background tokio tasks of a manager: the leader's loop, the jobs, the Raft transport and the
 //! gRPC endpoint.
 
 use std::path::PathBuf;
@@ -10,9 +10,9 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use mesh_core::id::ClusterId;
 use mesh_core::leader::Convergence;
 use mesh_identity::{IdentityError, ReloadableTls};
+use mesh_model::id::ClusterId;
 use mesh_process::essential;
 use mesh_raft::{Raft, RaftRole};
 use mesh_rpc::known_managers::KnownManagers;
@@ -35,16 +35,13 @@ use tonic::service::Routes;
 
 use crate::authorize::Authorizer;
 use crate::authorize::layer::authorize;
-use crate::canary_analyzer::CanaryAnalyzer;
 use crate::convergence::ConvergenceWatch;
 use crate::forward::{LeaderClient, forward_to_leader};
-use crate::https_certificates;
+use crate::jobs::role_reconciler::JoiningManagers;
+use crate::jobs::{self, HostWatch};
 use crate::leader;
 use crate::leader_finder;
 use crate::node_clients::NodeClients;
-use crate::rediscovery::LostNodeFinder;
-use crate::role_reconciler::{self, JoiningManagers};
-use crate::root_rotation;
 use crate::rpc_services::attachments::AttachmentsService;
 use crate::rpc_services::certificates::CertificatesService;
 use crate::rpc_services::dispatcher::DispatcherService;
@@ -55,7 +52,6 @@ use crate::rpc_services::node_requests::NodeRequestsService;
 use crate::rpc_services::raft::RaftService;
 use crate::rpc_services::volumes::VolumesService;
 use crate::transport::{LocalManager, PeerTransport, TransportTask};
-use crate::volume_mover::VolumeMover;
 
 /// Timeout for each shutdown step: the leadership transfer, and the exit of each background tokio task.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,6 +100,8 @@ pub struct Parts {
     pub has_booted: bool,
     /// The program that publishes the TXT records of DNS-01 challenges.
     pub acme_dns_hook: Option<PathBuf>,
+    /// The services of this node that some of the [`jobs`] need.
+    pub job_host: HostWatch,
     /// The client that forwards requests to the leader.
     pub leader_client: LeaderClient,
     /// The user-facing HTTP API, served to other managers under [`API_PREFIX`](crate::forward::API_PREFIX).
@@ -135,30 +133,51 @@ impl Manager {
     /// Starts the gRPC endpoint, the Raft transport and the leader's tasks on the high-priority runtimes (see
     /// [`priority`]). Fails if a TLS configuration cannot be built.
     pub fn start(parts: Parts) -> Result<Self, IdentityError> {
-        let Parts { has_booted, raft, transport, own, tls, listener, leader_client, cluster, .. } = parts;
+        let Parts {
+            has_booted,
+            raft,
+            transport,
+            own,
+            tls,
+            listener,
+            leader_client,
+            cluster,
+            ..
+        } = parts;
         let control = priority::control();
         let _spawn_on_control = control.enter();
         let stopping = CancellationToken::new();
         let (inbox, leader) = watch::channel(None);
         let (nodes, nodes_seen) = watch::channel(Convergence::default());
-        let finder =
-            LostNodeFinder { raft: raft.clone(), own: own.addr, tls: tls.clone(), nodes: nodes_seen.clone() };
-        let convergence = ConvergenceWatch { leader: leader.clone(), nodes: nodes_seen };
+        let convergence = ConvergenceWatch {
+            leader: leader.clone(),
+            nodes: nodes_seen,
+        };
         // Raise the dispatcher's size limit only for outgoing messages. Incoming messages from agents are small, so
         // they keep tonic's default limit of 4 MiB. A higher limit would let a worker use a lot of memory by sending
         // many large messages at once.
-        let dispatcher = DispatcherServer::new(DispatcherService { leader, raft: raft.clone() })
-            .max_encoding_message_size(MESSAGE_MAX);
+        let dispatcher = DispatcherServer::new(DispatcherService {
+            leader,
+            raft: raft.clone(),
+        })
+        .max_encoding_message_size(MESSAGE_MAX);
         let join =
             JoinServer::new(JoinService { raft: raft.clone() }).max_decoding_message_size(JOIN_MESSAGE_MAX);
-        let attachments =
-            AttachmentsServer::new(AttachmentsService { raft: raft.clone(), admission: Arc::default() })
-                .max_decoding_message_size(JOIN_MESSAGE_MAX);
+        let attachments = AttachmentsServer::new(AttachmentsService {
+            raft: raft.clone(),
+            admission: Arc::default(),
+        })
+        .max_decoding_message_size(JOIN_MESSAGE_MAX);
         let node_clients = NodeClients::default();
         let entering = JoiningManagers::default();
         let managers = ManagersServer::new(ManagersService::new(raft.clone(), tls.clone(), entering.clone()));
-        let messages =
-            RaftService::new(own.raft_id, cluster, raft.clone(), transport.clone(), stopping.clone());
+        let messages = RaftService::new(
+            own.raft_id,
+            cluster,
+            raft.clone(),
+            transport.clone(),
+            stopping.clone(),
+        );
         let messages = messages.into_server();
         let client_config = Arc::new(tls.client_config()?);
         let transport_task = transport.start(raft.clone(), own, Arc::clone(&client_config));
@@ -167,10 +186,17 @@ impl Manager {
         // leader.
         let routes = Routes::new(dispatcher)
             .add_service(join)
-            .add_service(CertificatesServer::new(CertificatesService { raft: raft.clone() }))
+            .add_service(CertificatesServer::new(CertificatesService {
+                raft: raft.clone(),
+            }))
             .add_service(managers)
-            .add_service(NodeRequestsServer::new(NodeRequestsService { clients: node_clients.clone() }))
-            .add_service(ImagesServer::new(ImagesService::new(Arc::new(raft.clone()), node_clients.clone())))
+            .add_service(NodeRequestsServer::new(NodeRequestsService {
+                clients: node_clients.clone(),
+            }))
+            .add_service(ImagesServer::new(ImagesService::new(
+                Arc::new(raft.clone()),
+                node_clients.clone(),
+            )))
             .add_service(attachments)
             .add_service(VolumesServer::new(VolumesService { raft: raft.clone() }))
             .into_axum_router()
@@ -181,45 +207,34 @@ impl Manager {
             .add_service(messages)
             .add_service(RediscoveryService::new(cluster, parts.managers).into_server())
             .into_axum_router()
-            .layer(from_fn_with_state(Authorizer::new(cluster, raft.clone()), authorize));
+            .layer(from_fn_with_state(
+                Authorizer::new(cluster, raft.clone()),
+                authorize,
+            ));
         let is_node = is_node_address(raft.clone());
         let served = listener::serve(listener, server_config, is_node, routes.into(), stopping.clone());
-        // The tokio tasks below also return when Raft stops. Do not treat that as a task failure, because meshd's
-        // `ManagerSupervisor` handles it.
-        let (status, stop) = (raft.status(), stopping.clone());
-        let stopped = move || stop.is_cancelled() || status.borrow().role == RaftRole::Stopped;
+        let stopped = jobs::has_stopped(&raft, &stopping);
         let endpoint = essential::spawn_until("gRPC endpoint", stopped.clone(), async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "the manager's gRPC endpoint failed");
             }
         });
-        let roles = essential::spawn_until(
-            "role reconciler",
-            stopped.clone(),
-            role_reconciler::run(raft.clone(), own.raft_id, entering, stopping.clone()),
-        );
-        essential::spawn_until(
-            "root rotation",
-            stopped.clone(),
-            root_rotation::finish_when_due(raft.clone(), stopping.clone()),
-        );
-        let mover = VolumeMover { raft: raft.clone(), nodes: node_clients.clone() };
-        essential::spawn_until("volume mover", stopped.clone(), mover.run(stopping.clone()));
-        let analyzer = CanaryAnalyzer { raft: raft.clone(), nodes: node_clients.clone() };
-        essential::spawn_until("canary analyzer", stopped.clone(), analyzer.run(stopping.clone()));
-        essential::spawn_until("lost node finder", stopped.clone(), finder.run(stopping.clone()));
+        let job_parts = jobs::Parts {
+            raft: raft.clone(),
+            own,
+            tls,
+            nodes: node_clients.clone(),
+            convergence: convergence.clone(),
+            entering,
+            acme_dns_hook: parts.acme_dns_hook,
+            host: parts.job_host,
+        };
+        let roles = jobs::start(job_parts, &stopping);
         essential::spawn_until(
             "leader finder",
             stopped.clone(),
             leader_finder::run(raft.clone(), own.raft_id, client_config, stopping.clone()),
         );
-        let certificates =
-            https_certificates::run(raft.clone(), convergence.clone(), parts.acme_dns_hook, stopping.clone());
-        {
-            let runtime = priority::normal();
-            let _spawn_at_normal_priority = runtime.enter();
-            essential::spawn_until("HTTPS certificates", stopped.clone(), certificates);
-        }
         let leader = {
             let runtime = priority::leader();
             let _spawn_on_leader_runtime = runtime.enter();

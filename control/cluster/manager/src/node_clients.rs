@@ -1,7 +1,10 @@
 //! The leader's gRPC clients for the `Node` service, which run over the connections that the nodes have opened.
 
+mod failure;
+mod query;
+
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -13,13 +16,17 @@ use http_body_util::BodyExt;
 use hyper::body::Frame;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use mesh_core::id::NodeId;
 use mesh_core::store::Store;
+use mesh_model::id::NodeId;
 use mesh_rpc::proto::node_client;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::DuplexStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::util::BoxCloneSyncService;
+
+pub use self::failure::CallFailure;
+pub use self::query::{QueryError, query};
 
 /// Maximum number of concurrent requests to one node. Each open log stream (`logs --follow`) counts as one request.
 pub const REQUESTS_MAX: u32 = 4096;
@@ -105,15 +112,25 @@ impl NodeClients {
         limit: Duration,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, NodeRequestError> {
-        let client =
-            self.lock().get(&node).map(|client| (client.sender.clone(), Arc::clone(&client.permits)));
+        let client = self
+            .lock()
+            .get(&node)
+            .map(|client| (client.sender.clone(), Arc::clone(&client.permits)));
         let (mut sender, permits) = client.ok_or(NodeRequestError::NotConnected { node })?;
-        let permit = timeout(PERMIT_TIMEOUT, permits.acquire_owned()).await.ok().and_then(Result::ok);
+        let permit = timeout(PERMIT_TIMEOUT, permits.acquire_owned())
+            .await
+            .ok()
+            .and_then(Result::ok);
         let permit = permit.ok_or(NodeRequestError::Busy { node })?;
         *request.uri_mut() = absolute(std::mem::take(request.uri_mut()));
         let result = timeout(limit, sender.send_request(request)).await;
-        let lost = |error: hyper::Error| NodeRequestError::Lost { node, reason: error.to_string() };
-        let mut response = result.map_err(|_| NodeRequestError::Timeout { node })?.map_err(lost)?;
+        let lost = |error: hyper::Error| NodeRequestError::Lost {
+            node,
+            reason: error.to_string(),
+        };
+        let mut response = result
+            .map_err(|_| NodeRequestError::Timeout { node })?
+            .map_err(lost)?;
         remove_malformed_details(response.headers_mut());
         let filter = move |mut frame: Frame<_>| {
             // Hold the semaphore permit until the response body is dropped, so that the request keeps counting toward
@@ -141,9 +158,18 @@ impl NodeClients {
         };
         let number = {
             let mut clients = self.lock();
-            let number = clients.get(&node).map_or(0, |client| client.number.wrapping_add(1));
+            let number = clients
+                .get(&node)
+                .map_or(0, |client| client.number.wrapping_add(1));
             let permits = Arc::new(Semaphore::new(REQUESTS_MAX as usize));
-            clients.insert(node, Connection { sender, permits, number });
+            clients.insert(
+                node,
+                Connection {
+                    sender,
+                    permits,
+                    number,
+                },
+            );
             number
         };
         if let Err(error) = connection.await {
@@ -156,7 +182,7 @@ impl NodeClients {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Connection>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -165,7 +191,9 @@ impl NodeClients {
 pub fn check_node_is_up(store: &Store, node: NodeId) -> Result<(), NodeRequestError> {
     let node = store.node(node).ok_or(NodeRequestError::NotConnected { node })?;
     if node.status.state.is_down_or_left() {
-        return Err(NodeRequestError::Down { hostname: node.description.hostname.clone() });
+        return Err(NodeRequestError::Down {
+            hostname: node.description.hostname.clone(),
+        });
     }
     Ok(())
 }
@@ -173,7 +201,10 @@ pub fn check_node_is_up(store: &Store, node: NodeId) -> Result<(), NodeRequestEr
 /// Removes the gRPC status details header if it is not valid base64. tonic 0.14 panics on such a header, so an
 /// untrusted node could otherwise cause a panic in the manager.
 fn remove_malformed_details(headers: &mut HeaderMap) {
-    if headers.get(STATUS_DETAILS).is_some_and(|value| STANDARD_NO_PAD.decode(value).is_err()) {
+    if headers
+        .get(STATUS_DETAILS)
+        .is_some_and(|value| STANDARD_NO_PAD.decode(value).is_err())
+    {
         headers.remove(STATUS_DETAILS);
     }
 }
@@ -218,7 +249,10 @@ mod tests {
                 tokio::task::yield_now().await;
             }
             let mut client = clients.client(node, RESPONSE_TIMEOUT);
-            let status = client.top(mesh_rpc::proto::TopRequest::default()).await.unwrap_err();
+            let status = client
+                .top(mesh_rpc::proto::TopRequest::default())
+                .await
+                .unwrap_err();
             assert_eq!(status.code(), tonic::Code::NotFound, "in trailers: {in_trailers}");
         }
     }
@@ -232,6 +266,9 @@ mod tests {
         cluster.silence(ids[1]);
         cluster.run_for(Duration::from_secs(5));
         let refused = check_node_is_up(&cluster.store, ids[1]);
-        assert!(matches!(refused, Err(NodeRequestError::Down { .. })), "{refused:?}");
+        assert!(
+            matches!(refused, Err(NodeRequestError::Down { .. })),
+            "{refused:?}"
+        );
     }
 }

@@ -13,10 +13,11 @@ mod snapshot;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use mesh_process::essential;
 use mesh_raft::{Members, Message, Raft, Transport};
+use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -141,17 +142,22 @@ impl PeerTransport {
                 None => callers.insert(id, Caller { addr, streams: 1 }).is_none(),
             }
         });
-        if let Some(peer_queue) = self.shared.queues.read().unwrap_or_else(PoisonError::into_inner).get(&id) {
+        if let Some(peer_queue) = self.shared.queues.read().get(&id) {
             peer_queue.inbound_connection.notify_one();
         }
-        InboundPeer { shared: Arc::clone(&self.shared), id }
+        InboundPeer {
+            shared: Arc::clone(&self.shared),
+            id,
+        }
     }
 }
 
 impl Drop for InboundPeer {
     fn drop(&mut self) {
         self.shared.callers.send_if_modified(|callers| {
-            let Some(caller) = callers.get_mut(&self.id) else { return false };
+            let Some(caller) = callers.get_mut(&self.id) else {
+                return false;
+            };
             caller.streams -= 1;
             let gone = caller.streams == 0;
             gone && callers.remove(&self.id).is_some()
@@ -161,7 +167,7 @@ impl Drop for InboundPeer {
 
 impl Transport for PeerTransport {
     fn send(&self, messages: Vec<Message>) {
-        let queues = self.shared.queues.read().unwrap_or_else(PoisonError::into_inner);
+        let queues = self.shared.queues.read();
         let since = Instant::now();
         for message in messages {
             if let Some(peer_queue) = queues.get(&message.to) {
@@ -187,7 +193,11 @@ async fn maintain_peers(shared: Arc<Shared>, dialer: Dialer) {
     let mut callers = shared.callers.subscribe();
     let mut addrs = BTreeMap::new();
     loop {
-        let wanted = peers(&members.borrow_and_update(), &callers.borrow_and_update(), dialer.own.raft_id);
+        let wanted = peers(
+            &members.borrow_and_update(),
+            &callers.borrow_and_update(),
+            dialer.own.raft_id,
+        );
         shared.update_peers(&addrs, &wanted, &dialer);
         addrs = wanted;
         tokio::select! {
@@ -203,7 +213,7 @@ struct CloseOnDrop<'a>(&'a Shared);
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.queues.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.queues.write().clear();
     }
 }
 
@@ -216,7 +226,7 @@ impl Shared {
         wanted: &BTreeMap<u64, SocketAddr>,
         dialer: &Dialer,
     ) {
-        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.write();
         queues.retain(|id, _| wanted.contains_key(id) && wanted.get(id) == before.get(id));
         for (&id, &addr) in wanted {
             queues.entry(id).or_insert_with(|| {
@@ -235,8 +245,10 @@ impl Shared {
 
 /// Returns the address of every peer, by Raft ID.
 fn peers(members: &Members, callers: &BTreeMap<u64, Caller>, own: u64) -> BTreeMap<u64, SocketAddr> {
-    let advertised =
-        callers.iter().filter(|(id, _)| !members.is_removed(**id)).map(|(id, caller)| (*id, caller.addr));
+    let advertised = callers
+        .iter()
+        .filter(|(id, _)| !members.is_removed(**id))
+        .map(|(id, caller)| (*id, caller.addr));
     let known = members.iter().filter_map(|(id, member)| Some((id, member.addr?)));
     // If a peer has advertised an address, that address overrides the one in the Raft membership.
     known.chain(advertised).filter(|(id, _)| *id != own).collect()

@@ -1,8 +1,9 @@
 //! Subscriptions to the log entries that are applied to the store.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mesh_core::store::Change;
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
 use crate::Committed;
@@ -20,7 +21,7 @@ pub struct ChangeWatchers(Mutex<Vec<(ChangeFilter, watch::Sender<()>)>>);
 impl ChangeWatchers {
     /// Registers `sender` to be notified of the changes that match `filter`.
     pub fn add(&self, filter: ChangeFilter, sender: watch::Sender<()>) {
-        let mut watchers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watchers = self.0.lock();
         watchers.retain(|(_, sender)| !sender.is_closed());
         watchers.push((filter, sender));
     }
@@ -28,7 +29,7 @@ impl ChangeWatchers {
     /// Notifies each subscriber whose filter matches a change in `committed`. Notifies all subscribers if a snapshot
     /// has replaced the store.
     pub fn notify(&self, committed: &Committed) {
-        for (filter, sender) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (filter, sender) in &*self.0.lock() {
             if committed.replaced || committed.changes.iter().any(filter) {
                 sender.send_replace(());
             }

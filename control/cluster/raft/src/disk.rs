@@ -119,7 +119,7 @@ pub enum DiskError {
     /// The state file does not exist.
     #[error("Raft state file {} does not exist", path.display())]
     Missing { path: PathBuf },
-    /// The state file is corrupt. The daemon adds recovery advice to the message (`meshd::recovery`).
+    /// The state file is corrupt. The daemon adds recovery advice to the message (`stored_identity.rs` in `meshd`).
     #[error("Raft state file {} is corrupt ({what})", path.display())]
     Corrupt {
         path: PathBuf,
@@ -172,7 +172,11 @@ impl DiskError {
         match source.kind() {
             StorageFull | QuotaExceeded => Self::Full { path },
             NotFound => Self::Missing { path },
-            _ => Self::Io { path, operation, source },
+            _ => Self::Io {
+                path,
+                operation,
+                source,
+            },
         }
     }
 }

@@ -67,8 +67,9 @@ impl Log {
     /// `bytes`.
     pub fn entries_within(&self, last: u64, bytes: usize) -> u64 {
         let entries = self.entries.iter().rev().skip_while(|entry| entry.index > last);
-        let fitting = entries
-            .scan(bytes, |remaining, entry| remaining.checked_sub(size(entry)).map(|left| *remaining = left));
+        let fitting = entries.scan(bytes, |remaining, entry| {
+            remaining.checked_sub(size(entry)).map(|left| *remaining = left)
+        });
         fitting.count() as u64
     }
 
@@ -93,7 +94,10 @@ impl Log {
     /// Replaces the entire log with a snapshot received from the leader.
     pub fn install(&mut self, snapshot: Snapshot) {
         let meta = snapshot.get_metadata();
-        self.compacted = LogPosition { index: meta.index, term: meta.term };
+        self.compacted = LogPosition {
+            index: meta.index,
+            term: meta.term,
+        };
         self.hard_state.commit = self.hard_state.commit.max(meta.index);
         self.snapshot = snapshot;
         self.entries.clear();
@@ -104,7 +108,11 @@ impl Log {
     pub fn checkpoint(&mut self, snapshot: Snapshot, compact: LogPosition) {
         self.snapshot = snapshot;
         self.wants_newer_snapshot.set(false);
-        while self.entries.front().is_some_and(|first| first.index <= compact.index) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|first| first.index <= compact.index)
+        {
             self.bytes -= self.entries.pop_front().as_ref().map_or(0, size);
         }
         self.compacted = self.compacted.max(compact);
@@ -115,7 +123,9 @@ impl Log {
     }
 
     fn last(&self) -> u64 {
-        self.entries.back().map_or(self.compacted.index, |entry| entry.index)
+        self.entries
+            .back()
+            .map_or(self.compacted.index, |entry| entry.index)
     }
 
     /// Returns the offset of log index `index` in `entries`. The index must not have been compacted.
@@ -125,7 +135,9 @@ impl Log {
 }
 
 fn is_member(conf: &ConfState, peer: u64) -> bool {
-    [&conf.voters, &conf.learners, &conf.voters_outgoing].iter().any(|peers| peers.contains(&peer))
+    [&conf.voters, &conf.learners, &conf.voters_outgoing]
+        .iter()
+        .any(|peers| peers.contains(&peer))
 }
 
 fn size(entry: &Entry) -> usize {
@@ -158,7 +170,12 @@ impl Storage for Log {
             taken = taken.saturating_add(u64::from(entry.compute_size()).max(1));
             first || taken <= limit
         };
-        Ok(self.entries.range(self.offset(low)..self.offset(high)).take_while(fits).cloned().collect())
+        Ok(self
+            .entries
+            .range(self.offset(low)..self.offset(high))
+            .take_while(fits)
+            .cloned()
+            .collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -199,7 +216,12 @@ mod tests {
     use super::*;
 
     fn entry(index: u64, term: u64) -> Entry {
-        Entry { index, term, data: vec![7; 10].into(), ..Entry::default() }
+        Entry {
+            index,
+            term,
+            data: vec![7; 10].into(),
+            ..Entry::default()
+        }
     }
 
     fn snapshot(index: u64, term: u64) -> Snapshot {
@@ -221,8 +243,9 @@ mod tests {
     }
 
     fn read(log: &Log, low: u64, high: u64, max: Option<u64>) -> Vec<(u64, u64)> {
-        let entries =
-            log.entries(low, high, max, GetEntriesContext::empty(false)).expect("entries should be in range");
+        let entries = log
+            .entries(low, high, max, GetEntriesContext::empty(false))
+            .expect("entries should be in range");
         entries.iter().map(|entry| (entry.index, entry.term)).collect()
     }
 
@@ -253,9 +276,15 @@ mod tests {
         assert_eq!(log.snapshot(4, 2).map(|kept| kept.get_metadata().index), Ok(4));
         assert!(!log.wants_snapshot());
         for (index, peer) in [(5, 2), (4, 3)] {
-            assert_eq!(log.snapshot(index, peer), Err(StorageError::SnapshotTemporarilyUnavailable.into()));
+            assert_eq!(
+                log.snapshot(index, peer),
+                Err(StorageError::SnapshotTemporarilyUnavailable.into())
+            );
         }
-        assert!(log.wants_snapshot(), "a newer snapshot should be requested for these peers");
+        assert!(
+            log.wants_snapshot(),
+            "a newer snapshot should be requested for these peers"
+        );
     }
 
     #[test]

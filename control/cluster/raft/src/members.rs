@@ -54,7 +54,11 @@ pub(crate) struct MemberMetadata {
 
 impl Members {
     pub(crate) fn new(conf: &ConfState, known: MemberMetadata) -> Self {
-        let mut members = Self { list: BTreeMap::new(), metadata: known, joint: false };
+        let mut members = Self {
+            list: BTreeMap::new(),
+            metadata: known,
+            joint: false,
+        };
         members.set_conf_state(conf);
         members
     }
@@ -71,13 +75,20 @@ impl Members {
 
     /// Returns the Raft IDs of all voters. In a joint configuration, this includes the outgoing voters.
     pub fn voters(&self) -> BTreeSet<u64> {
-        self.iter().filter(|(_, member)| member.kind == MemberKind::Voter).map(|(id, _)| id).collect()
+        self.iter()
+            .filter(|(_, member)| member.kind == MemberKind::Voter)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Returns whether `id` is the only voter and the configuration is not joint.
     pub fn is_only_voter(&self, id: u64) -> bool {
         !self.joint
-            && self.iter().filter(|(_, member)| member.kind == MemberKind::Voter).map(|(id, _)| id).eq([id])
+            && self
+                .iter()
+                .filter(|(_, member)| member.kind == MemberKind::Voter)
+                .map(|(id, _)| id)
+                .eq([id])
     }
 
     /// Returns whether the group is in a joint configuration, where decisions need a majority of both the old and the
@@ -103,15 +114,33 @@ impl Members {
         }
         let before: BTreeSet<u64> = self.list.keys().copied().collect();
         self.set_conf_state(conf);
-        self.metadata.removed.extend(before.into_iter().filter(|id| !self.list.contains_key(id)));
+        self.metadata
+            .removed
+            .extend(before.into_iter().filter(|id| !self.list.contains_key(id)));
         self.metadata.addrs.retain(|id, _| self.list.contains_key(id));
     }
 
     fn set_conf_state(&mut self, conf: &ConfState) {
         self.joint = !conf.voters_outgoing.is_empty();
-        let learners = conf.learners.iter().chain(&conf.learners_next).map(|id| (*id, MemberKind::Learner));
-        let voters = conf.voters.iter().chain(&conf.voters_outgoing).map(|id| (*id, MemberKind::Voter));
-        let member = |(id, kind)| (id, Member { addr: self.metadata.addrs.get(&id).copied(), kind });
+        let learners = conf
+            .learners
+            .iter()
+            .chain(&conf.learners_next)
+            .map(|id| (*id, MemberKind::Learner));
+        let voters = conf
+            .voters
+            .iter()
+            .chain(&conf.voters_outgoing)
+            .map(|id| (*id, MemberKind::Voter));
+        let member = |(id, kind)| {
+            (
+                id,
+                Member {
+                    addr: self.metadata.addrs.get(&id).copied(),
+                    kind,
+                },
+            )
+        };
         self.list = learners.chain(voters).map(member).collect();
     }
 }

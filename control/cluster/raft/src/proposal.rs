@@ -2,8 +2,9 @@
 //!
 //! The layout is a version byte, the proposal ID (16 bytes, little-endian) and the encoded transaction.
 
-use mesh_core::store::{DecodeError, TRANSACTION_MAX, Transaction};
-use mesh_core::version::{ClusterVersion, NeedsUpgrade};
+use mesh_core::store::{TRANSACTION_MAX, Transaction};
+use mesh_model::format::DecodeError;
+use mesh_model::version::{ClusterVersion, NeedsUpgrade};
 
 /// Format version of an encoded proposal. Other versions are rejected.
 pub const VERSION: u8 = 1;
@@ -59,7 +60,10 @@ pub fn encode(
     let body = transaction.to_bytes();
     NeedsUpgrade::check(&body, version)?;
     if body.len() > TRANSACTION_MAX {
-        return Err(ProposalEncodeError::TooLarge { bytes: body.len(), limit: TRANSACTION_MAX });
+        return Err(ProposalEncodeError::TooLarge {
+            bytes: body.len(),
+            limit: TRANSACTION_MAX,
+        });
     }
     let mut entry = Vec::with_capacity(HEADER_BYTES + body.len());
     entry.push(VERSION);
@@ -78,18 +82,24 @@ pub fn decode(entry: &[u8]) -> Result<(ProposalId, Transaction), ProposalDecodeE
     let Some((id, body)) = entry[1..].split_first_chunk::<16>() else {
         return Err(ProposalDecodeError::TooShort { bytes: entry.len() });
     };
-    Ok((ProposalId(u128::from_le_bytes(*id)), Transaction::from_bytes(body)?))
+    Ok((
+        ProposalId(u128::from_le_bytes(*id)),
+        Transaction::from_bytes(body)?,
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::time::Timestamp;
+    use mesh_model::time::Timestamp;
 
     use super::*;
 
     #[test]
     fn proposal_round_trips() {
-        let transaction = Transaction { at: Timestamp(7), writes: Vec::new() };
+        let transaction = Transaction {
+            at: Timestamp(7),
+            writes: Vec::new(),
+        };
         let entry =
             encode(ProposalId(9), &transaction, ClusterVersion::MAX).expect("encoding should succeed");
         assert_eq!(decode(&entry), Ok((ProposalId(9), transaction)));
@@ -100,9 +110,18 @@ mod tests {
         let entry = encode(ProposalId(9), &Transaction::default(), ClusterVersion::MAX)
             .expect("encoding should succeed");
         let newer = [&[2], &entry[1..]].concat();
-        assert_eq!(decode(&newer), Err(ProposalDecodeError::UnknownVersion { found: 2 }));
+        assert_eq!(
+            decode(&newer),
+            Err(ProposalDecodeError::UnknownVersion { found: 2 })
+        );
         assert_eq!(decode(&[]), Err(ProposalDecodeError::TooShort { bytes: 0 }));
-        assert_eq!(decode(&entry[..5]), Err(ProposalDecodeError::TooShort { bytes: 5 }));
-        assert!(matches!(decode(&entry[..HEADER_BYTES]), Err(ProposalDecodeError::Transaction(_))));
+        assert_eq!(
+            decode(&entry[..5]),
+            Err(ProposalDecodeError::TooShort { bytes: 5 })
+        );
+        assert!(matches!(
+            decode(&entry[..HEADER_BYTES]),
+            Err(ProposalDecodeError::Transaction(_))
+        ));
     }
 }

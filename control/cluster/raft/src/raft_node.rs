@@ -58,7 +58,10 @@ pub enum RaftNodeError {
     Raft(#[from] raft::Error),
     /// A configuration change entry cannot be parsed.
     #[error("log entry {index} is not a valid membership change: {source}")]
-    Change { index: u64, source: protobuf::ProtobufError },
+    Change {
+        index: u64,
+        source: protobuf::ProtobufError,
+    },
 }
 
 /// The result of [`RaftNode::ready`]: messages to send and state to persist before calling [`RaftNode::advance`].
@@ -190,11 +193,18 @@ impl RaftNode {
                 return self.propose(|raw| raw.propose_conf_change(Vec::new(), change));
             }
             Input::ReadIndex(context) => self.raw.read_index(context),
-            Input::Campaign => self.raw.campaign().map_err(|error| StepError::Raft(error.to_string()))?,
+            Input::Campaign => self
+                .raw
+                .campaign()
+                .map_err(|error| StepError::Raft(error.to_string()))?,
             Input::Transfer(peer) => self.raw.transfer_leader(peer),
             Input::Unreachable(peer) => self.raw.report_unreachable(peer),
             Input::SnapshotSent { to, arrived } => {
-                let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+                let status = if arrived {
+                    SnapshotStatus::Finish
+                } else {
+                    SnapshotStatus::Failure
+                };
                 self.snapshots.remove(&to);
                 self.raw.report_snapshot(to, status);
             }
@@ -217,7 +227,9 @@ impl RaftNode {
     }
 
     fn track_snapshots(&mut self, messages: &[Message]) {
-        let sent = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
+        let sent = messages
+            .iter()
+            .filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
         self.snapshots.extend(sent.map(|message| (message.to, 0)));
     }
 
@@ -232,7 +244,10 @@ impl RaftNode {
         // crate panic.
         let last = self.last_index();
         if kind == MessageType::MsgHeartbeat && message.commit > last {
-            return Err(StepError::LostEntries { acknowledged: message.commit, last });
+            return Err(StepError::LostEntries {
+                acknowledged: message.commit,
+                last,
+            });
         }
         self.check_history(&message)?;
         self.active.insert(from, 0);
@@ -240,7 +255,9 @@ impl RaftNode {
             return Ok(());
         }
         self.break_pre_vote_tie(&message);
-        let result = self.defer_pre_vote(message).map_or(Ok(()), |message| self.raw.step(message));
+        let result = self
+            .defer_pre_vote(message)
+            .map_or(Ok(()), |message| self.raw.step(message));
         self.release_deferred_votes();
         match result {
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
@@ -257,9 +274,10 @@ impl RaftNode {
             return Err(StepError::NotLeader);
         }
         match propose(&mut self.raw) {
-            Ok(()) => {
-                Ok(Some(LogPosition { index: self.raw.raft.raft_log.last_index(), term: self.raw.raft.term }))
-            }
+            Ok(()) => Ok(Some(LogPosition {
+                index: self.raw.raft.raft_log.last_index(),
+                term: self.raw.raft.term,
+            })),
             Err(raft::Error::ProposalDropped) => Err(StepError::Busy),
             Err(error) => Err(StepError::Raft(error.to_string())),
         }
@@ -289,14 +307,23 @@ impl RaftNode {
 
     /// Returns the highest index known to be replicated on each member (`matchIndex`). Only meaningful on the leader.
     pub fn acknowledged(&self) -> BTreeMap<u64, u64> {
-        self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched)).collect()
+        self.raw
+            .raft
+            .prs()
+            .iter()
+            .map(|(id, progress)| (*id, progress.matched))
+            .collect()
     }
 
     /// Returns the current role, term and leader.
     pub fn status(&self) -> SoftState {
         let raft = &self.raw.raft;
         let leader = (raft.leader_id != 0).then_some(raft.leader_id);
-        SoftState { role: raft.state, term: raft.term, leader }
+        SoftState {
+            role: raft.state,
+            term: raft.term,
+            leader,
+        }
     }
 
     /// Returns whether a peer is waiting for a newer snapshot than the current one.
@@ -327,7 +354,10 @@ impl RaftNode {
     /// Returns the write batch to persist at shutdown. The batch stores the current commit index, so that the node can
     /// apply its log at the next start without waiting for a peer.
     pub fn shutdown_write(&self) -> WriteBatch {
-        WriteBatch { hard_state: Some(self.raw.store().hard_state().clone()), ..WriteBatch::default() }
+        WriteBatch {
+            hard_state: Some(self.raw.store().hard_state().clone()),
+            ..WriteBatch::default()
+        }
     }
 
     /// Returns a batch that stores a snapshot and compacts the log.
@@ -338,12 +368,18 @@ impl RaftNode {
     pub fn checkpoint(&self, at: LogPosition, data: Vec<u8>, keep: u64) -> Result<WriteBatch, RaftNodeError> {
         use raft::Storage as _;
         let log = self.raw.store();
-        let mut snapshot = Snapshot { data: data.into(), ..Snapshot::default() };
+        let mut snapshot = Snapshot {
+            data: data.into(),
+            ..Snapshot::default()
+        };
         let meta = snapshot.mut_metadata();
         (meta.index, meta.term) = (at.index, at.term);
         meta.set_conf_state(self.conf_state());
         let index = at.index.saturating_sub(keep).max(log.first_index()? - 1);
-        let compact = LogPosition { index, term: log.term(index)? };
+        let compact = LogPosition {
+            index,
+            term: log.term(index)?,
+        };
         Ok(WriteBatch {
             snapshot: Some(snapshot),
             compact: Some(Compact::UpTo(compact)),
@@ -372,7 +408,10 @@ pub(crate) fn context_of(entry: &Entry) -> Result<Vec<u8>, protobuf::ProtobufErr
 
 fn position_of(snapshot: &Snapshot) -> LogPosition {
     let meta = snapshot.get_metadata();
-    LogPosition { index: meta.index, term: meta.term }
+    LogPosition {
+        index: meta.index,
+        term: meta.term,
+    }
 }
 
 /// Mixes the bits of `value` with the output function of `SplitMix64` (Steele, Lea and Flood, 2014).

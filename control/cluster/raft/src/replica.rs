@@ -14,8 +14,9 @@ mod timing;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mesh_core::store::{Change, Conflict, DecodeError, Store};
-use mesh_core::time::Timestamp;
+use mesh_core::store::{Change, Conflict, Store};
+use mesh_model::format::DecodeError;
+use mesh_model::time::Timestamp;
 use raft::eraftpb::{ConfState, Message, Snapshot};
 
 use crate::disk::{PersistentState, WriteBatch};
@@ -25,7 +26,6 @@ use crate::proposal::{self, ProposalDecodeError, ProposalId};
 use crate::raft_node::{
     Input, PendingReady, RaftNode, RaftNodeError, RaftParameters, SoftState, StateMachine, StepError,
 };
-
 use member_change::PendingChange;
 use snapshot::{decode_snapshot, encode_snapshot};
 use timing::Timing;
@@ -56,7 +56,11 @@ pub struct CompactionPolicy {
 
 impl Default for CompactionPolicy {
     fn default() -> Self {
-        Self { snapshot_interval: 10_000, max_log_bytes: 32 << 20, entries_kept: 500 }
+        Self {
+            snapshot_interval: 10_000,
+            max_log_bytes: 32 << 20,
+            entries_kept: 500,
+        }
     }
 }
 
@@ -173,7 +177,10 @@ impl Replica {
     pub fn new(saved: PersistentState, settings: ReplicaConfig) -> Result<Self, ReplicaError> {
         let (store, members) = decode_snapshot(&saved.snapshot)?;
         let meta = saved.snapshot.get_metadata();
-        let applied = LogPosition { index: meta.index, term: meta.term };
+        let applied = LogPosition {
+            index: meta.index,
+            term: meta.term,
+        };
         let is_only_voter = meta.get_conf_state().get_voters() == [saved.raft_id];
         let mut node = RaftNode::new(saved, settings.raft, settings.seed)?;
         if is_only_voter {
@@ -211,7 +218,10 @@ impl Replica {
             // Raft appended the new entry to the log at `at.index`. Report all pending proposals at that index or
             // higher as overwritten, because they were made in an earlier Raft term.
             let gone = self.state.proposed.split_off(&at.index);
-            self.state.effects.outcomes.extend(gone.into_values().map(|(_, id)| (id, Outcome::Overwritten)));
+            self.state
+                .effects
+                .outcomes
+                .extend(gone.into_values().map(|(_, id)| (id, Outcome::Overwritten)));
             self.state.proposed.insert(at.index, (at.term, id));
         }
         Ok(())
@@ -287,15 +297,22 @@ impl Replica {
     /// Returns the compaction policy, with overrides from the cluster spec if the store has one.
     fn compaction(&self) -> CompactionPolicy {
         let own = self.config.compaction;
-        self.state.store.cluster().map_or(own, |cluster| CompactionPolicy {
-            snapshot_interval: cluster.spec.snapshot_interval.max(1),
-            entries_kept: cluster.spec.entries_kept,
-            ..own
-        })
+        self.state
+            .store
+            .cluster()
+            .map_or(own, |cluster| CompactionPolicy {
+                snapshot_interval: cluster.spec.snapshot_interval.max(1),
+                entries_kept: cluster.spec.entries_kept,
+                ..own
+            })
     }
 
     fn checkpoint(&self) -> Result<Option<WriteBatch>, ReplicaError> {
-        let CompactionPolicy { snapshot_interval, max_log_bytes, entries_kept } = self.compaction();
+        let CompactionPolicy {
+            snapshot_interval,
+            max_log_bytes,
+            entries_kept,
+        } = self.compaction();
         let applied = self.state.applied.index;
         let keep = || entries_kept.min(self.node.entries_within(applied, max_log_bytes / 2));
         let entries = applied - self.node.snapshot_position().index;
@@ -353,12 +370,19 @@ impl StateMachine for State {
         (self.store, self.members) = decode_snapshot(snapshot)?;
         self.resolve_change_by_snapshot();
         let meta = snapshot.get_metadata();
-        self.applied = LogPosition { index: meta.index, term: meta.term };
+        self.applied = LogPosition {
+            index: meta.index,
+            term: meta.term,
+        };
         // Drop the pending proposals at or before the snapshot's index without reporting a result. The snapshot does
         // not show whether they were committed.
         self.proposed = self.proposed.split_off(&(meta.index + 1));
-        let committed =
-            Committed { index: meta.index, at: Timestamp::ZERO, changes: Vec::new(), replaced: true };
+        let committed = Committed {
+            index: meta.index,
+            at: Timestamp::ZERO,
+            changes: Vec::new(),
+            replaced: true,
+        };
         self.effects.committed.push(Arc::new(committed));
         Ok(())
     }
@@ -370,8 +394,10 @@ impl StateMachine for State {
             self.resolve_proposal(at, None);
             return Ok(());
         }
-        let (id, transaction) =
-            proposal::decode(data).map_err(|source| ReplicaError::Entry { index: at.index, source })?;
+        let (id, transaction) = proposal::decode(data).map_err(|source| ReplicaError::Entry {
+            index: at.index,
+            source,
+        })?;
         let result = self.store.apply(at.index, &transaction);
         #[cfg(any(test, feature = "testing"))]
         let result = match result {
@@ -383,8 +409,12 @@ impl StateMachine for State {
         let owner = self.resolve_proposal(at, Some(id));
         let outcome = match result {
             Ok(changes) => {
-                let committed =
-                    Arc::new(Committed { index: at.index, at: transaction.at, changes, replaced: false });
+                let committed = Arc::new(Committed {
+                    index: at.index,
+                    at: transaction.at,
+                    changes,
+                    replaced: false,
+                });
                 self.effects.committed.push(Arc::clone(&committed));
                 Outcome::Committed(committed)
             }

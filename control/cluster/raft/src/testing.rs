@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mesh_core::id::NodeId;
-use mesh_core::object::{Node as NodeObject, NodeState, NodeStatus};
 use mesh_core::store::{Expect, Object, Store, Transaction, Write};
-use mesh_core::time::Timestamp;
-use mesh_core::version::ClusterVersion;
+use mesh_model::id::NodeId;
+use mesh_model::object::{Node as NodeObject, NodeState, NodeStatus};
+use mesh_model::time::Timestamp;
+use mesh_model::version::ClusterVersion;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -33,7 +33,11 @@ impl TempDir {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let memory = Path::new("/dev/shm");
-        let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
+        let parent = if memory.is_dir() {
+            memory.to_owned()
+        } else {
+            std::env::temp_dir()
+        };
         let path = parent.join(format!("mesh-raft-{}-{number}-{name}", std::process::id()));
         std::fs::create_dir_all(&path).expect("temporary directory should be created");
         Self(path)
@@ -66,14 +70,14 @@ pub(crate) fn put(number: u128) -> Transaction {
     let addr = std::net::Ipv4Addr::new(192, 0, 2, 1).into();
     let node = NodeObject {
         id: NodeId::from_bits(number),
-        meta: mesh_core::object::Meta::default(),
-        spec: mesh_core::spec::NodeSpec::default(),
-        description: mesh_core::object::NodeDescription::default(),
+        meta: mesh_model::object::Meta::default(),
+        spec: mesh_model::spec::NodeSpec::default(),
+        description: mesh_model::object::NodeDescription::default(),
         status: NodeStatus {
             is_data_path_unproven: false,
             assigned_number: None,
             nat_addr: None,
-            silence: mesh_core::object::Silence::default(),
+            silence: mesh_model::object::Silence::default(),
             awaits_adoption: false,
             state: NodeState::Unknown,
             message: String::new(),
@@ -85,7 +89,13 @@ pub(crate) fn put(number: u128) -> Transaction {
         manager: None,
     };
     let object = Object::Node(Arc::new(node));
-    Transaction { at: Timestamp(1), writes: vec![Write::Put { object, expect: Expect::New }] }
+    Transaction {
+        at: Timestamp(1),
+        writes: vec![Write::Put {
+            object,
+            expect: Expect::New,
+        }],
+    }
 }
 
 /// Returns whether the store contains the node created by `put(number)`.
@@ -114,7 +124,12 @@ impl EffectSink for Seen {
     }
 
     fn handle(&mut self, _replica: &Replica, effects: Effects) {
-        self.applied.extend(effects.committed.iter().map(|entry| (entry.index, entry.replaced)));
+        self.applied.extend(
+            effects
+                .committed
+                .iter()
+                .map(|entry| (entry.index, entry.replaced)),
+        );
         self.outcomes.extend(effects.outcomes);
         self.reads.extend(effects.reads);
         self.changes.extend(effects.changes);
@@ -180,7 +195,14 @@ impl Group {
         let disk = MemoryDisk::create(saved.clone());
         let id = saved.raft_id;
         let driver = Driver::new(Replica::new(saved, self.settings).expect("disk should be healthy"));
-        self.members.insert(id, Member { driver, disk, seen: Seen::default() });
+        self.members.insert(
+            id,
+            Member {
+                driver,
+                disk,
+                seen: Seen::default(),
+            },
+        );
     }
 
     /// Crashes a member, losing its unsynced writes, and restarts it.
@@ -211,7 +233,9 @@ impl Group {
             let is_near =
                 |message: &Message| !self.far.contains(&message.to) && !self.far.contains(&message.from);
             let next = self.queue.iter().position(is_near).unwrap_or(0);
-            let Some(message) = self.queue.remove(next) else { return };
+            let Some(message) = self.queue.remove(next) else {
+                return;
+            };
             let cut = self.isolated.contains(&message.to) || self.isolated.contains(&message.from);
             if cut || self.lost.contains(&message.get_msg_type()) {
                 continue;
@@ -219,7 +243,10 @@ impl Group {
             self.trace.push(format!("{message:?}"));
             let to = message.to;
             if let Some(member) = self.members.get_mut(&to) {
-                let taken = member.driver.replica_mut().step(Input::Message(Box::new(message)));
+                let taken = member
+                    .driver
+                    .replica_mut()
+                    .step(Input::Message(Box::new(message)));
                 assert!(!matches!(taken, Err(StepError::AwaitsAdvance)));
                 self.refused.extend(taken.err());
             }
@@ -229,7 +256,11 @@ impl Group {
     pub fn tick(&mut self, ticks: usize) {
         for _ in 0..ticks {
             for member in self.members.values_mut() {
-                member.driver.replica_mut().step(Input::Tick).expect("tick should be accepted");
+                member
+                    .driver
+                    .replica_mut()
+                    .step(Input::Tick)
+                    .expect("tick should be accepted");
             }
             self.deliver();
         }
@@ -254,12 +285,18 @@ impl Group {
         self.proposals += 1;
         let id = ProposalId(self.proposals);
         let entry = proposal::encode(id, transaction, ClusterVersion::MAX).expect("encoding should succeed");
-        self.member(at).driver.replica_mut().propose(id, entry).map(|()| id)
+        self.member(at)
+            .driver
+            .replica_mut()
+            .propose(id, entry)
+            .map(|()| id)
     }
 
     /// Proposes a transaction on member `at` and asserts that it commits.
     pub fn commit(&mut self, at: u64, transaction: &Transaction) {
-        let id = self.propose(at, transaction).expect("the leader should accept the proposal");
+        let id = self
+            .propose(at, transaction)
+            .expect("the leader should accept the proposal");
         self.deliver();
         let outcome = self.outcome(at, id);
         assert!(matches!(outcome, Some(Outcome::Committed(_))), "{outcome:?}");
@@ -274,22 +311,37 @@ impl Group {
     ) -> Result<ProposalId, ChangeRejected> {
         self.proposals += 1;
         let id = ProposalId(self.proposals);
-        self.member(at).driver.replica_mut().change(id, change, force).map(|()| id)
+        self.member(at)
+            .driver
+            .replica_mut()
+            .change(id, change, force)
+            .map(|()| id)
     }
 
     /// Proposes a membership change on member `at` and asserts that it completes.
     pub fn commit_change(&mut self, at: u64, change: MemberChange) {
-        let id = self.change(at, change, false).expect("the leader should accept the proposal");
+        let id = self
+            .change(at, change, false)
+            .expect("the leader should accept the proposal");
         self.deliver();
         // Advance time so that the change completes. Raft sends the log entry that ends the joint configuration only
         // with the next heartbeat.
         self.tick(5);
-        assert!(self.member(at).seen.changes.contains(&(id, ChangeOutcome::Applied)), "{change:?}");
+        assert!(
+            self.member(at)
+                .seen
+                .changes
+                .contains(&(id, ChangeOutcome::Applied)),
+            "{change:?}"
+        );
     }
 
     pub fn outcome(&mut self, at: u64, id: ProposalId) -> Option<Outcome> {
         let outcomes = &self.member(at).seen.outcomes;
-        outcomes.iter().find(|(found, _)| *found == id).map(|(_, outcome)| outcome.clone())
+        outcomes
+            .iter()
+            .find(|(found, _)| *found == id)
+            .map(|(_, outcome)| outcome.clone())
     }
 
     pub fn role(&self, id: u64) -> StateRole {

@@ -52,7 +52,9 @@ pub async fn transact<T, E>(
     mut decide: impl FnMut(&Store) -> Result<(T, Option<Transaction>), E>,
 ) -> Result<T, TransactError<E>> {
     let mut attempt = 1;
-    let mut decided = decide(&access.store()).ok().filter(|(_, transaction)| transaction.is_some());
+    let mut decided = decide(&access.store())
+        .ok()
+        .filter(|(_, transaction)| transaction.is_some());
     loop {
         let (value, transaction) = if let Some(decided) = decided.take() {
             decided
@@ -60,7 +62,9 @@ pub async fn transact<T, E>(
             let newest = access.read().await.map_err(TransactError::Read)?;
             decide(&newest).map_err(TransactError::Refused)?
         };
-        let Some(transaction) = transaction else { return Ok(value) };
+        let Some(transaction) = transaction else {
+            return Ok(value);
+        };
         match access.propose(transaction).await {
             Ok(_) => return Ok(value),
             Err(ProposeError::Conflict(_)) if attempt < MAX_ATTEMPTS => attempt += 1,
@@ -92,6 +96,8 @@ impl StoreAccess for Raft {
     }
 
     async fn propose(&self, transaction: Transaction) -> Result<u64, ProposeError> {
-        Raft::propose(self, transaction).await.map(|committed| committed.index)
+        Raft::propose(self, transaction)
+            .await
+            .map(|committed| committed.index)
     }
 }

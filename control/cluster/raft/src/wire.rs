@@ -16,7 +16,10 @@ pub enum WireError {
     TooLarge { bytes: usize },
     /// The message cannot be serialized or parsed as protobuf.
     #[error("malformed Raft message of {bytes} bytes: {source}")]
-    Malformed { bytes: usize, source: protobuf::ProtobufError },
+    Malformed {
+        bytes: usize,
+        source: protobuf::ProtobufError,
+    },
 }
 
 /// Encodes a message as protobuf. Fails if it exceeds [`MAX_MESSAGE_BYTES`].
@@ -25,7 +28,9 @@ pub fn encode(message: &Message) -> Result<Vec<u8>, WireError> {
     if bytes > MAX_MESSAGE_BYTES {
         return Err(WireError::TooLarge { bytes });
     }
-    message.write_to_bytes().map_err(|source| WireError::Malformed { bytes, source })
+    message
+        .write_to_bytes()
+        .map_err(|source| WireError::Malformed { bytes, source })
 }
 
 /// Decodes a protobuf message. Fails if it is malformed or exceeds [`MAX_MESSAGE_BYTES`], which is checked before
@@ -44,8 +49,17 @@ mod tests {
 
     #[test]
     fn message_is_unchanged_after_encoding_and_decoding() {
-        let mut message = Message { to: 2, from: 1, term: 3, index: 4, ..Message::default() };
-        message.mut_entries().push(raft::eraftpb::Entry { data: vec![1, 2, 3].into(), ..Default::default() });
+        let mut message = Message {
+            to: 2,
+            from: 1,
+            term: 3,
+            index: 4,
+            ..Message::default()
+        };
+        message.mut_entries().push(raft::eraftpb::Entry {
+            data: vec![1, 2, 3].into(),
+            ..Default::default()
+        });
         let bytes = encode(&message).expect("encoding should succeed");
         assert_eq!(decode(&bytes).expect("decoding should succeed"), message);
     }
@@ -58,7 +72,10 @@ mod tests {
         // message defines.
         const START_GROUP: [u8; 2] = [0xa3, 0x06];
         const LENGTH: [u8; 2] = [0xa2, 0x06];
-        assert!(matches!(decode(&START_GROUP.repeat(1_000_000)), Err(WireError::Malformed { .. })));
+        assert!(matches!(
+            decode(&START_GROUP.repeat(1_000_000)),
+            Err(WireError::Malformed { .. })
+        ));
         let mut nested = Vec::new();
         for _ in 0..1_000 {
             let mut outer = LENGTH.to_vec();
@@ -74,7 +91,10 @@ mod tests {
     #[test]
     fn decode_rejects_malformed_and_oversized_input() {
         assert!(matches!(decode(&[0xff; 40]), Err(WireError::Malformed { .. })));
-        assert!(matches!(decode(&vec![0; MAX_MESSAGE_BYTES + 1]), Err(WireError::TooLarge { .. })));
+        assert!(matches!(
+            decode(&vec![0; MAX_MESSAGE_BYTES + 1]),
+            Err(WireError::TooLarge { .. })
+        ));
     }
 
     fn varint(mut value: usize) -> Vec<u8> {

@@ -26,12 +26,19 @@ pub struct Backoff {
 impl Backoff {
     /// Creates a backoff whose delays start at `first` and never exceed `max_delay`.
     pub const fn new(first: Duration, max_delay: Duration) -> Self {
-        Self { first, max_delay, failures: 0 }
+        Self {
+            first,
+            max_delay,
+            failures: 0,
+        }
     }
 
     /// Records a failure and returns the delay before the next attempt.
     pub fn next_wait(&mut self) -> Duration {
-        let wait = self.first.saturating_mul(1 << self.failures.min(20)).min(self.max_delay);
+        let wait = self
+            .first
+            .saturating_mul(1 << self.failures.min(20))
+            .min(self.max_delay);
         self.failures = self.failures.saturating_add(1);
         wait
     }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hyper_util::rt::TokioIo;
-use mesh_core::spec::Role;
 use mesh_identity::{PeerIdentity, PeerRejection, UnixSeconds};
+use mesh_model::spec::Role;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::TcpUserTimeout;
 use rand::RngExt;
@@ -103,7 +103,10 @@ pub async fn wait_for_channel(
 ) -> Option<Channel> {
     let mut current = current.clone();
     let found = timeout(limit, current.wait_for(Option::is_some)).await;
-    found.ok().and_then(Result::ok).and_then(|channel| channel.clone())
+    found
+        .ok()
+        .and_then(Result::ok)
+        .and_then(|channel| channel.clone())
 }
 
 /// Runs `call` against each of `managers` in turn and returns the first successful response.
@@ -156,14 +159,19 @@ pub async fn connect_as(
     liveness: Liveness,
     role: Role,
 ) -> Result<Channel, tonic::transport::Error> {
-    liveness.endpoint().connect_with_connector(connector(addr, tls, liveness, role)).await
+    liveness
+        .endpoint()
+        .connect_with_connector(connector(addr, tls, liveness, role))
+        .await
 }
 
 /// Returns a separate channel to the manager at `addr` for image transfers, so that they do not delay urgent calls. The
 /// channel connects on first use.
 pub fn image_channel(addr: String, tls: Arc<ClientConfig>) -> Channel {
     let liveness = Liveness::BULK;
-    liveness.endpoint().connect_with_connector_lazy(connector(addr, tls, liveness, Role::Manager))
+    liveness
+        .endpoint()
+        .connect_with_connector_lazy(connector(addr, tls, liveness, Role::Manager))
 }
 
 fn connector(
@@ -175,7 +183,11 @@ fn connector(
 {
     tower::service_fn(move |_uri| {
         let (addr, tls) = (addr.clone(), Arc::clone(&tls));
-        async move { dial(&addr, tls, liveness.unacknowledged, role).await.map(TokioIo::new) }
+        async move {
+            dial(&addr, tls, liveness.unacknowledged, role)
+                .await
+                .map(TokioIo::new)
+        }
     })
 }
 
@@ -190,7 +202,9 @@ pub async fn dial(
     let stream = open(addr).await?;
     stream.set_nodelay(true)?;
     set_user_timeout(&stream, unacknowledged)?;
-    TlsConnector::from(tls).connect(mesh_identity::tls::server_name(role), stream).await
+    TlsConnector::from(tls)
+        .connect(mesh_identity::tls::server_name(role), stream)
+        .await
 }
 
 /// Sets `TCP_USER_TIMEOUT` to the duration `unacknowledged`. The kernel closes the connection if sent data is not
@@ -295,10 +309,14 @@ mod tests {
             stream.read_exact(&mut settings).await.unwrap();
             settings
         };
-        let (channel, settings) =
-            tokio::join!(connect(addr, Arc::new(tls.client_config().unwrap())), read_settings);
+        let (channel, settings) = tokio::join!(
+            connect(addr, Arc::new(tls.client_config().unwrap())),
+            read_settings
+        );
         drop(channel.unwrap());
-        let window = settings.chunks(6).find(|setting| setting[..2] == INITIAL_WINDOW_SIZE.to_be_bytes());
+        let window = settings
+            .chunks(6)
+            .find(|setting| setting[..2] == INITIAL_WINDOW_SIZE.to_be_bytes());
         let window = u32::from_be_bytes(window.unwrap()[2..].try_into().unwrap());
         assert!(window <= 256 << 10, "{window} bytes");
     }
@@ -318,8 +336,17 @@ mod tests {
         let of_root = held.iter().filter(|(_, (_, from))| from.port() < 1024).count();
         // Without the permission to bind a privileged port, every connection falls back to an ephemeral port. In a
         // container, that permission does not follow from the user ID.
-        let may_bind = TcpListener::bind(("127.0.0.1", PRIVILEGED_PORTS.0 - 2)).await.is_ok();
-        assert_eq!(of_root, if may_bind { usize::from(PRIVILEGED_PORTS.1) } else { 0 });
+        let may_bind = TcpListener::bind(("127.0.0.1", PRIVILEGED_PORTS.0 - 2))
+            .await
+            .is_ok();
+        assert_eq!(
+            of_root,
+            if may_bind {
+                usize::from(PRIVILEGED_PORTS.1)
+            } else {
+                0
+            }
+        );
         // Close all connections from the client side, which leaves the privileged source ports in `TIME_WAIT`. Then
         // check that new connections still succeed.
         held.drain(..).for_each(drop);

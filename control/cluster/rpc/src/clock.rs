@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 
-use mesh_core::time::{ClockReading, Timestamp};
+use mesh_model::time::{ClockReading, Timestamp};
 
 /// Maximum time between reading the monotonic clock and reading the wall clock for one [`ClockReading`].
 const MAX_READING_DURATION: Duration = Duration::from_millis(50);
@@ -12,7 +12,10 @@ const MAX_READING_DURATION: Duration = Duration::from_millis(50);
 pub fn read() -> ClockReading {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     loop {
-        let reading = ClockReading { monotonic: ORIGIN.elapsed(), wall: now() };
+        let reading = ClockReading {
+            monotonic: ORIGIN.elapsed(),
+            wall: now(),
+        };
         // Retry if the thread was preempted between the two reads, because the delay would look like a clock step.
         if ORIGIN.elapsed() <= reading.monotonic + MAX_READING_DURATION {
             return reading;
@@ -21,8 +24,10 @@ pub fn read() -> ClockReading {
 }
 
 /// Returns the current wall-clock time. The clock can step in either direction, so timers must use [`Instant`] or a
-/// [`SteadyClock`](mesh_core::time::SteadyClock) instead.
+/// [`SteadyClock`](mesh_model::time::SteadyClock) instead.
 pub fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }

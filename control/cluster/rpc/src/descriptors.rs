@@ -31,7 +31,10 @@ mod tests {
     #[test]
     fn daemon_keeps_quarter_of_file_descriptors_for_itself_but_at_most_256() {
         let first = |limit| (0..1 << 20).find(|opened| is_reserved(*opened, limit));
-        assert_eq!((first(1024), first(64), first(1 << 19)), (Some(768), Some(48), Some((1 << 19) - 256)));
+        assert_eq!(
+            (first(1024), first(64), first(1 << 19)),
+            (Some(768), Some(48), Some((1 << 19) - 256))
+        );
         assert!(!is_in_fd_reserve(&std::fs::File::open("/dev/null").unwrap()));
     }
 }

@@ -1,6 +1,6 @@
 //! A source of random numbers for `mesh-core`, which has none of its own.
 
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use rand::RngExt;
 
 /// An [`Entropy`] source backed by a generator that the operating system seeds.

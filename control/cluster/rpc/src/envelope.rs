@@ -1,6 +1,7 @@
 //! Embeds Rust values in protobuf messages, so that their types need no second definition in `mesh.proto`.
 
-use mesh_core::store::{self, DecodeError};
+use mesh_model::format;
+use mesh_model::format::DecodeError;
 use minicbor::{Decode, Encode};
 
 use super::proto::Envelope;
@@ -24,7 +25,9 @@ impl From<EnvelopeError> for tonic::Status {
 
 /// Encodes `value` into an envelope, without encryption.
 pub fn seal(value: &impl Encode<()>) -> Envelope {
-    Envelope { body: mesh_encoding::encode(value) }
+    Envelope {
+        body: mesh_encoding::encode(value),
+    }
 }
 
 /// Decodes the value in an envelope. `what` names the value in errors.
@@ -36,7 +39,7 @@ pub fn open<T: for<'b> Decode<'b, ()>>(
 ) -> Result<T, EnvelopeError> {
     let envelope = envelope.ok_or(EnvelopeError::Missing { what })?;
     // Decode without a size limit, because gRPC has already limited the size of the message.
-    store::decode(&envelope.body, usize::MAX).map_err(|source| EnvelopeError::Body { what, source })
+    format::decode(&envelope.body, usize::MAX).map_err(|source| EnvelopeError::Body { what, source })
 }
 
 #[cfg(test)]
@@ -48,7 +51,10 @@ mod tests {
     #[test]
     fn payload_of_envelope_is_unchanged_after_encoding_and_decoding() {
         let value = (7u64, "web".to_owned());
-        assert_eq!(open::<(u64, String)>("a pair", Some(&seal(&value))).unwrap(), value);
+        assert_eq!(
+            open::<(u64, String)>("a pair", Some(&seal(&value))).unwrap(),
+            value
+        );
     }
 
     #[test]
@@ -56,11 +62,26 @@ mod tests {
         let good = seal(&(7u64, "web")).body;
         for (envelope, expected) in [
             (None, "is missing"),
-            (Some(seal(&(7u64, Tagged::<60_999, _>::new("web")))), "requires cluster version 999"),
-            (Some(Envelope { body: good[..3].to_vec() }), "corrupt data"),
-            (Some(Envelope { body: [good.as_slice(), &[0]].concat() }), "trailing bytes"),
+            (
+                Some(seal(&(7u64, Tagged::<60_999, _>::new("web")))),
+                "requires cluster version 999",
+            ),
+            (
+                Some(Envelope {
+                    body: good[..3].to_vec(),
+                }),
+                "corrupt data",
+            ),
+            (
+                Some(Envelope {
+                    body: [good.as_slice(), &[0]].concat(),
+                }),
+                "trailing bytes",
+            ),
         ] {
-            let error = open::<(u64, String)>("a pair", envelope.as_ref()).unwrap_err().to_string();
+            let error = open::<(u64, String)>("a pair", envelope.as_ref())
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

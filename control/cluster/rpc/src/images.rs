@@ -1,8 +1,8 @@
-//! Conversions between the protocol's messages about images and the types of [`mesh_core::image::source`].
+//! Conversions between the protocol's messages about images and the types of [`mesh_model::image::source`].
 
-use mesh_core::id::NodeId;
-use mesh_core::image::familiar;
-use mesh_core::image::source::{Accepted, Origin, StoredCopy};
+use mesh_model::id::NodeId;
+use mesh_model::image::familiar;
+use mesh_model::image::source::{Accepted, Origin, StoredCopy};
 
 use crate::proto::{AcceptedCopies, StoredImage};
 
@@ -39,7 +39,9 @@ impl StoredImage {
 
 /// Returns the part of the normalized `reference` by which a node finds the image: its digest, or else its tag.
 pub fn image_name(reference: &str) -> &str {
-    reference.split_once('@').map_or_else(|| familiar(reference), |(_, digest)| digest)
+    reference
+        .split_once('@')
+        .map_or_else(|| familiar(reference), |(_, digest)| digest)
 }
 
 impl From<Accepted> for AcceptedCopies {

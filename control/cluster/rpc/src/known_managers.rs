@@ -73,12 +73,23 @@ impl KnownManagers {
     /// Returns the addresses that are not in the list but have recently accepted a connection.
     pub fn fallbacks(&self) -> Vec<SocketAddr> {
         let known = self.now();
-        self.fallbacks.borrow().iter().copied().filter(|addr| !known.contains(addr)).collect()
+        self.fallbacks
+            .borrow()
+            .iter()
+            .copied()
+            .filter(|addr| !known.contains(addr))
+            .collect()
     }
 
     /// Adds `addr` to the fallbacks or removes it.
     pub fn set_fallback(&self, addr: SocketAddr, is_usable: bool) {
-        self.fallbacks.send_if_modified(|all| if is_usable { all.insert(addr) } else { all.remove(&addr) });
+        self.fallbacks.send_if_modified(|all| {
+            if is_usable {
+                all.insert(addr)
+            } else {
+                all.remove(&addr)
+            }
+        });
     }
 
     fn replace(&self, next: impl FnOnce(&[SocketAddr]) -> Vec<SocketAddr>) {
@@ -109,7 +120,10 @@ mod tests {
         watch.mark_unchanged();
         known.add(&[addr(1)]);
         known.assign(Vec::new());
-        assert!(!watch.has_changed().unwrap(), "an unchanged list should not notify");
+        assert!(
+            !watch.has_changed().unwrap(),
+            "an unchanged list should not notify"
+        );
         known.assign(vec![addr(4)]);
         assert_eq!(known.now(), [addr(4)]);
     }

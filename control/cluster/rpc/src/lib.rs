@@ -1,7 +1,7 @@
 //! Node-to-node communication: gRPC over mutual TLS, and the code that its clients and servers share.
 //!
 //! A manager serves one endpoint ([`listener`]), which agents and other managers call through [`client`]. The protocol
-//! is defined in `proto/mesh.proto`. Values of `mesh-core` types are sent in envelopes ([`envelope`]).
+//! is defined in `proto/mesh.proto`. Values of `mesh-model` types are sent in envelopes ([`envelope`]).
 //!
 //! `mesh-manager` authorizes the calls and implements most of the services. Certificates and TLS configurations come
 //! from `mesh-identity`. This crate does not depend on Raft or on a container runtime.
@@ -17,6 +17,7 @@ pub mod error;
 pub mod images;
 pub mod known_managers;
 pub mod listener;
+pub mod node_status;
 pub mod priority;
 pub mod rediscovery;
 #[cfg(test)]

@@ -13,15 +13,16 @@ mod stream;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mesh_core::id::ClusterId;
-use mesh_core::spec::Role;
 use mesh_identity::PeerIdentity;
+use mesh_model::id::ClusterId;
+use mesh_model::spec::Role;
 use mesh_process::essential;
-use mesh_process::limits::Resource;
+use mesh_process::limits::{Owner, Resource};
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -86,7 +87,9 @@ impl Peer {
 
     /// Returns the span in which this client's calls are served.
     fn span(&self) -> tracing::Span {
-        let node = self.identity.map(|identity| tracing::field::display(identity.node));
+        let node = self
+            .identity
+            .map(|identity| tracing::field::display(identity.node));
         tracing::error_span!(parent: None, "connection", from = %self.addr, node)
     }
 }
@@ -98,7 +101,9 @@ pub fn member<T>(request: &tonic::Request<T>, cluster: ClusterId) -> Result<Peer
     if identity.cluster == cluster {
         Ok(identity)
     } else {
-        Err(Status::permission_denied("the certificate belongs to another cluster"))
+        Err(Status::permission_denied(
+            "the certificate belongs to another cluster",
+        ))
     }
 }
 
@@ -172,7 +177,12 @@ pub async fn serve(
     };
     let servers = LIMITS.iter().zip(receivers).map(|(limits, connections)| {
         let server = Server::builder()
-            .trace_fn(|request| request.extensions().get().map_or_else(tracing::Span::none, Peer::span))
+            .trace_fn(|request| {
+                request
+                    .extensions()
+                    .get()
+                    .map_or_else(tracing::Span::none, Peer::span)
+            })
             .max_concurrent_streams(limits.calls)
             .initial_stream_window_size(limits.call_window)
             .initial_connection_window_size(limits.window)
@@ -180,8 +190,10 @@ pub async fn serve(
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes.clone())
             .serve_with_incoming_shutdown(ReceiverStream::new(connections), stop.clone().cancelled_owned());
-        let running =
-            priority::run_on((limits.runtime)(), essential::guarded("gRPC server", Box::pin(server)));
+        let running = priority::run_on(
+            (limits.runtime)(),
+            essential::guarded("gRPC server", Box::pin(server)),
+        );
         async { running.await.transpose() }
     });
     // Stop the accept loop when `stop` is cancelled or, through the drop guard, when this future is dropped.
@@ -218,28 +230,31 @@ struct Connections {
 }
 
 impl OpenConnections {
-    fn lock(&self) -> MutexGuard<'_, Connections> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn open(self: &Arc<Self>, addr: SocketAddr, is_node: &IsNodeAddress) -> Slot {
-        let mut connections = self.lock();
+        let mut connections = self.0.lock();
         let is_known = connections.seen.contains(&addr.ip()) || is_node(addr.ip());
         let party = Party::at(addr, is_known);
         let (id, victim) = connections.slots.open(party);
         connections.end(victim);
         let evicted = CancellationToken::new();
         connections.evict.insert(id, (party, evicted.clone()));
-        Slot { id, is_root_of_node: matches!(party, Party::Root(_)), evicted, connections: Arc::clone(self) }
+        Slot {
+            id,
+            is_root_of_node: matches!(party, Party::Root(_)),
+            evicted,
+            connections: Arc::clone(self),
+        }
     }
 }
 
 impl Connections {
     fn end(&mut self, victim: Option<SlotId>) {
-        let Some((party, evicted)) = victim.and_then(|id| self.evict.remove(&id)) else { return };
+        let Some((party, evicted)) = victim.and_then(|id| self.evict.remove(&id)) else {
+            return;
+        };
         evicted.cancel();
         match party {
-            Party::Unknown(addr) | Party::Address(addr) => CONNECTIONS.reached(format_args!("client {addr}")),
+            Party::Unknown(addr) | Party::Address(addr) => CONNECTIONS.reached(Owner::client(addr)),
             Party::Worker(node) => CONNECTIONS.reached(format_args!("node {node}")),
             // The retries of other daemons pile up in the listen backlog while this manager is paused.
             Party::Root(_) | Party::Manager(_) => {}
@@ -255,7 +270,10 @@ pub struct UnauthenticatedQuota(Arc<OpenConnections>);
 impl UnauthenticatedQuota {
     /// Creates a quota of `limit` connections.
     pub fn new(limit: usize) -> Self {
-        let connections = Connections { slots: Slots::with_single_limit(limit), ..Connections::default() };
+        let connections = Connections {
+            slots: Slots::with_single_limit(limit),
+            ..Connections::default()
+        };
         Self(Arc::new(OpenConnections(Mutex::new(connections))))
     }
 
@@ -290,7 +308,7 @@ impl Slot {
     /// Counts this connection against the connection limit of the authenticated node `peer` from now on. Also records
     /// `addr` as the address of a known node.
     fn assign(&self, peer: &PeerIdentity, addr: IpAddr) {
-        let mut connections = self.connections.lock();
+        let mut connections = self.connections.0.lock();
         if connections.seen.len() < ADDRESSES_REMEMBERED {
             connections.seen.insert(addr);
         }
@@ -298,7 +316,10 @@ impl Slot {
             Role::Worker => Party::Worker(peer.node),
             Role::Manager => Party::Manager(peer.node),
         };
-        connections.evict.entry(self.id).and_modify(|(owner, _)| *owner = party);
+        connections
+            .evict
+            .entry(self.id)
+            .and_modify(|(owner, _)| *owner = party);
         let victim = connections.slots.assign(self.id, party);
         connections.end(victim);
     }
@@ -306,7 +327,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut connections = self.connections.lock();
+        let mut connections = self.connections.0.lock();
         connections.slots.close(self.id);
         connections.evict.remove(&self.id);
     }
@@ -316,14 +337,22 @@ async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
     loop {
         // A dual-stack socket reports IPv4 clients with IPv4-mapped addresses.
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
-        match listener.accept().await.map(|(stream, addr)| (stream, canonical(addr))) {
+        match listener
+            .accept()
+            .await
+            .map(|(stream, addr)| (stream, canonical(addr)))
+        {
             Ok((stream, addr)) if is_in_fd_reserve(&stream) && !endpoint.is_known_address(addr.ip()) => {
                 tracing::warn!(%addr, "rejected connection from an unknown address: too few file descriptors left");
             }
             Ok((stream, addr)) => {
                 let slot = endpoint.open.open(addr, &endpoint.is_node);
                 // Other daemons must be able to reconnect while the CPU is busy. Tasks and users share their addresses.
-                let runtime = if slot.is_root_of_node { Handle::current() } else { priority::normal() };
+                let runtime = if slot.is_root_of_node {
+                    Handle::current()
+                } else {
+                    priority::normal()
+                };
                 runtime.spawn(Arc::clone(&endpoint).handshake(stream, addr, slot));
             }
             Err(error) => {
@@ -338,7 +367,7 @@ async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
 impl Endpoint {
     /// Returns whether `addr` belongs to a known node.
     fn is_known_address(&self, addr: IpAddr) -> bool {
-        self.open.lock().seen.contains(&addr) || (self.is_node)(addr)
+        self.open.0.lock().seen.contains(&addr) || (self.is_node)(addr)
     }
 
     async fn handshake(self: Arc<Self>, stream: TcpStream, addr: SocketAddr, slot: Slot) {
@@ -354,8 +383,9 @@ impl Endpoint {
                 let stream = NodeStream::new(stream, peer, slot, deadline);
                 // Pass the connection to the gRPC server. Ignore a send error, because the queue is closed only when
                 // the server stops.
-                let _ =
-                    evicted.run_until_cancelled(self.established[limits_of(&peer)].send(Ok(stream))).await;
+                let _ = evicted
+                    .run_until_cancelled(self.established[limits_of(&peer)].send(Ok(stream)))
+                    .await;
                 return;
             }
             Some(Ok(Err(error))) => error.to_string(),
@@ -370,7 +400,10 @@ impl Endpoint {
         set_user_timeout(&stream, KEEP_ALIVE_TIMEOUT)?;
         let stream = accept_limited(&self.acceptor, stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let identity = certificate.map(PeerIdentity::from_der).transpose().map_err(io::Error::other)?;
+        let identity = certificate
+            .map(PeerIdentity::from_der)
+            .transpose()
+            .map_err(io::Error::other)?;
         Ok((stream, Peer { identity, addr }))
     }
 }

@@ -52,7 +52,9 @@ pub fn start(normal: Handle) -> io::Result<[Runtime; 3]> {
         leader: leader.handle().clone(),
         anonymous: anonymous.handle().clone(),
     };
-    HANDLES.set(handles).map_err(|_| io::Error::other("the high-priority runtimes are already running"))?;
+    HANDLES
+        .set(handles)
+        .map_err(|_| io::Error::other("the high-priority runtimes are already running"))?;
     Ok([control, leader, anonymous])
 }
 
@@ -77,22 +79,30 @@ pub fn reset_current_thread() {
 
 /// Returns the runtime for Raft messages and heartbeats.
 pub fn control() -> Handle {
-    HANDLES.get().map_or_else(Handle::current, |handles| handles.control.clone())
+    HANDLES
+        .get()
+        .map_or_else(Handle::current, |handles| handles.control.clone())
 }
 
 /// Returns the runtime for the leader's event loop.
 pub fn leader() -> Handle {
-    HANDLES.get().map_or_else(Handle::current, |handles| handles.leader.clone())
+    HANDLES
+        .get()
+        .map_or_else(Handle::current, |handles| handles.leader.clone())
 }
 
 /// Returns the runtime for calls from clients without a certificate.
 pub fn anonymous() -> Handle {
-    HANDLES.get().map_or_else(Handle::current, |handles| handles.anonymous.clone())
+    HANDLES
+        .get()
+        .map_or_else(Handle::current, |handles| handles.anonymous.clone())
 }
 
 /// Returns the daemon's main runtime. High-priority code should spawn slow work on it.
 pub fn normal() -> Handle {
-    HANDLES.get().map_or_else(Handle::current, |handles| handles.normal.clone())
+    HANDLES
+        .get()
+        .map_or_else(Handle::current, |handles| handles.normal.clone())
 }
 
 /// Runs `work` on `runtime`. Returns `None` if `work` panics. Dropping the future cancels `work`.

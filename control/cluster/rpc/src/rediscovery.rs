@@ -1,11 +1,11 @@
-//! Receives manager addresses from the leader. The sending side is `mesh_manager::rediscovery`.
+//! Receives manager addresses from the leader. The sending side is `mesh_manager::jobs::rediscovery`.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use mesh_core::id::ClusterId;
-use mesh_core::spec::Role;
 use mesh_identity::UnixSeconds;
+use mesh_model::id::ClusterId;
+use mesh_model::spec::Role;
 use tonic::{Request, Response, Status};
 
 use super::JOIN_MESSAGE_MAX;
@@ -41,7 +41,9 @@ impl Rediscovery for RediscoveryService {
     ) -> Result<Response<AnnounceManagersResponse>, Status> {
         let peer = member(&request, self.cluster)?;
         if peer.role != Role::Manager {
-            return Err(Status::permission_denied("only managers may announce manager addresses"));
+            return Err(Status::permission_denied(
+                "only managers may announce manager addresses",
+            ));
         }
         peer.check_validity(UnixSeconds::from(SystemTime::now()))
             .map_err(|refusal| Status::unauthenticated(refusal.to_string()))?;
@@ -49,7 +51,12 @@ impl Rediscovery for RediscoveryService {
             text.parse::<SocketAddr>()
                 .map_err(|_| Status::invalid_argument(format!("invalid manager address {text:?}")))
         };
-        let managers = request.get_ref().managers.iter().map(addr).collect::<Result<Vec<_>, _>>()?;
+        let managers = request
+            .get_ref()
+            .managers
+            .iter()
+            .map(addr)
+            .collect::<Result<Vec<_>, _>>()?;
         tracing::info!(by = %peer.node, ?managers, "received manager addresses");
         self.managers.add(&managers);
         Ok(Response::new(AnnounceManagersResponse {}))

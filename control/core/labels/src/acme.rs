@@ -16,7 +16,9 @@ pub(crate) fn non_empty(text: &str) -> Option<String> {
 
 fn consists_of(text: &str, symbols: &str) -> bool {
     (1..=255).contains(&text.len())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || symbols.contains(it))
+        && text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || symbols.contains(it))
 }
 
 pub(crate) fn email(value: Value) -> Parsed {
@@ -27,11 +29,15 @@ pub(crate) fn email(value: Value) -> Parsed {
 }
 
 pub(crate) fn directory(value: Value) -> Parsed {
-    value.parse_as("ACME directory", "an https:// URL, or staging", |text| match text {
-        "" => Some(non_empty(LETS_ENCRYPT)),
-        "staging" => Some(non_empty(LETS_ENCRYPT_STAGING)),
-        _ => consists_of(text.strip_prefix("https://")?, "-._~:/[]%?=&+").then(|| non_empty(text)),
-    })
+    value.parse_as(
+        "ACME directory",
+        "an https:// URL, or staging",
+        |text| match text {
+            "" => Some(non_empty(LETS_ENCRYPT)),
+            "staging" => Some(non_empty(LETS_ENCRYPT_STAGING)),
+            _ => consists_of(text.strip_prefix("https://")?, "-._~:/[]%?=&+").then(|| non_empty(text)),
+        },
+    )
 }
 
 pub(crate) fn root(value: Value) -> Parsed {

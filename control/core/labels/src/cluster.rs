@@ -6,6 +6,7 @@ use std::time::Duration;
 use minicbor::{Decode, Encode};
 
 use crate::acme;
+use crate::declaration::BACKUP_KEY;
 use crate::duration::duration;
 use crate::is_name;
 use crate::value::{Value, ValueError};
@@ -49,8 +50,17 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
     BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {
         since: 4,
         parse: Value::switch => "`on`, `off`",
-        default: false => "`off`",
+        default: false => "`off`, but `swarm init` sets `on`",
         if_invalid: true => "`on`",
+    }
+
+    /// Lists the destinations outside the cluster that tasks may reach during the rehearsal of a restore.
+    /// `--rehearsal-egress` sets this label, and `backup confirm` removes it.
+    REHEARSAL_EGRESS = "mesh.rehearsal-egress" => rehearsal_egress: Vec<mesh_policy::Rule> {
+        since: 5,
+        parse: |value| Ok(mesh_policy::parse(mesh_policy::Label::Egress, value.text, "")?) => "As for `mesh.egress`",
+        default: Vec::new() => "`none`",
+        if_invalid: Vec::new() => "`none`",
     }
 
     /// Selects what happens to connections from other services to a service without `mesh.allow`. `swarm update
@@ -142,7 +152,7 @@ crate::labels!(VolumeValues for Volume {
 
     /// Selects whether `meshctl backup` saves the volume. A label in a service's mount overrides the label with which the
     /// volume was created.
-    BACKUP = "mesh.backup" => backup: Option<bool> {
+    BACKUP = BACKUP_KEY => backup: Option<bool> {
         since: 4,
         parse: |value| value.switch().map(Some) => "`on`, `off`",
         default: None => "Volumes are saved",
@@ -169,7 +179,9 @@ impl fmt::Display for VolumeScope {
 }
 
 fn volume_scope(value: Value) -> Result<Option<VolumeScope>, ValueError> {
-    value.choice(&[("cluster", VolumeScope::Cluster), ("node", VolumeScope::Node)]).map(Some)
+    value
+        .choice(&[("cluster", VolumeScope::Cluster), ("node", VolumeScope::Node)])
+        .map(Some)
 }
 
 crate::labels!(ContentValues for Content {});

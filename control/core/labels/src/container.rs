@@ -19,6 +19,15 @@ crate::labels!(ContainerValues for Container {
         if_invalid: false => "`off`",
     }
 
+    /// Lets the task reach the cloud metadata addresses although the cluster blocks them, for example to use the role of its
+    /// instance. The task can then also read the instance's user data.
+    CLOUD_METADATA = "mesh.cloud-metadata" => cloud_metadata: bool {
+        since: 5,
+        parse: boolean => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
     /// Adds devices of the node to the container, like `--device`. The permissions are a subset of `rwm`, and default
     /// to all three.
     DEVICES = "mesh.devices" => devices: Vec<Device> {
@@ -181,7 +190,9 @@ fn size(value: Value) -> Result<Option<u64>, ValueError> {
 fn host_names(value: Value) -> Result<Vec<String>, ValueError> {
     value.parse_as("list of names", "host names, such as web,db.internal", |text| {
         let names = text.split_terminator(',').map(str::trim);
-        names.map(|name| name.split('.').all(is_name).then(|| name.to_owned())).collect()
+        names
+            .map(|name| name.split('.').all(is_name).then(|| name.to_owned()))
+            .collect()
     })
 }
 
@@ -189,7 +200,9 @@ fn port_and_path(value: Value) -> Result<(NonZeroU16, String), ValueError> {
     value.parse_as("HTTP check", "PORT or PORT/PATH, such as 80/healthz", |text| {
         let (port, path) = text.find('/').map_or((text, "/"), |at| text.split_at(at));
         let port = port.parse().ok()?;
-        path.bytes().all(|byte| byte.is_ascii_graphic()).then(|| (port, path.to_owned()))
+        path.bytes()
+            .all(|byte| byte.is_ascii_graphic())
+            .then(|| (port, path.to_owned()))
     })
 }
 

@@ -5,6 +5,9 @@ use crate::value::{Labels, Value, ValueError};
 /// Prefix of the reserved keys.
 pub const PREFIX: &str = "mesh.";
 
+/// Key of a label that both volumes and services can have.
+pub(crate) const BACKUP_KEY: &str = "mesh.backup";
+
 /// Declares the labels of one [`Scope`], and a struct with one field for each label.
 ///
 /// The doc comment of an entry is the label's description in the reference. The entry has these properties:
@@ -142,8 +145,14 @@ impl Declaration {
         key: &str,
         parse: impl FnOnce(Value<'a>) -> Result<T, ValueError>,
     ) -> Result<Option<T>, Problem> {
-        let parsed = labels.get(key).map(|text| parse(Value { text, labels })).transpose();
-        parsed.map_err(|error| Problem { key: key.to_owned(), error: error.into() })
+        let parsed = labels
+            .get(key)
+            .map(|text| parse(Value { text, labels }))
+            .transpose();
+        parsed.map_err(|error| Problem {
+            key: key.to_owned(),
+            error: error.into(),
+        })
     }
 }
 
@@ -167,7 +176,10 @@ pub trait Declared: FromLabels {
 /// Splits the key of a route option into the declared key and the route after `@`. Returns `None` for other keys.
 pub fn route_option(key: &str) -> Option<(&str, Option<&str>)> {
     key.strip_prefix(PREFIX)?.strip_prefix("route.")?;
-    Some(key.split_once('@').map_or((key, None), |(option, route)| (option, Some(route))))
+    Some(
+        key.split_once('@')
+            .map_or((key, None), |(option, route)| (option, Some(route))),
+    )
 }
 
 /// A label that cannot be used.

@@ -20,7 +20,11 @@ const UNITS: [(&str, u64); 7] = [
 /// invalid syntax, a sign or overflow.
 pub fn duration(text: &str) -> Result<Duration, ValueError> {
     let usage = "a number and a unit, such as 30s, 1m30s or 500ms";
-    let refused = || ValueError::Malformed { text: excerpt(text), kind: "duration", usage };
+    let refused = || ValueError::Malformed {
+        text: excerpt(text),
+        kind: "duration",
+        usage,
+    };
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -29,7 +33,11 @@ pub fn duration(text: &str) -> Result<Duration, ValueError> {
         total = total.checked_add(part).ok_or_else(refused)?;
         rest = after;
     }
-    if rest.is_empty() && !text.is_empty() { Ok(total) } else { Err(refused()) }
+    if rest.is_empty() && !text.is_empty() {
+        Ok(total)
+    } else {
+        Err(refused())
+    }
 }
 
 /// Parses one number and its unit from the start of `text`, and returns the duration and the remaining text.
@@ -41,14 +49,25 @@ fn part(text: &str) -> Option<(Duration, &str)> {
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
     }
-    let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()?.checked_mul(nanos)? };
+    let whole = if whole.is_empty() {
+        0
+    } else {
+        whole.parse::<u64>().ok()?.checked_mul(nanos)?
+    };
     // Ignore everything after the 13th fractional digit. Thirteen digits give nanosecond precision even if the unit is
     // hours.
     let digits = fraction.get(..fraction.len().min(13))?;
     let scale = 10_u128.pow(u32::try_from(digits.len()).ok()?);
-    let numerator = if digits.is_empty() { 0 } else { digits.parse::<u128>().ok()? };
+    let numerator = if digits.is_empty() {
+        0
+    } else {
+        digits.parse::<u128>().ok()?
+    };
     let fraction = u64::try_from(numerator * u128::from(nanos) / scale).ok()?;
-    Some((Duration::from_nanos(whole.checked_add(fraction)?), &rest[unit.len()..]))
+    Some((
+        Duration::from_nanos(whole.checked_add(fraction)?),
+        &rest[unit.len()..],
+    ))
 }
 
 #[cfg(test)]
@@ -76,7 +95,18 @@ mod tests {
 
     #[test]
     fn error_for_invalid_duration_contains_truncated_input() {
-        for text in ["", "10", "s", "-1s", "1x", "1s ", "1..5s", ".s", "1m30", "99999999999999999999h"] {
+        for text in [
+            "",
+            "10",
+            "s",
+            "-1s",
+            "1x",
+            "1s ",
+            "1..5s",
+            ".s",
+            "1m30",
+            "99999999999999999999h",
+        ] {
             assert!(
                 matches!(duration(text), Err(ValueError::Malformed { text: quoted, .. }) if quoted == text),
                 "{text}"

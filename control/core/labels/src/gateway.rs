@@ -80,7 +80,14 @@ fn port(value: Value) -> Result<u16, ValueError> {
 
 /// Parses a subnet that has addresses for tasks after its first /22, which belongs to the gateways.
 fn subnet(value: Value) -> Result<Option<IpNet>, ValueError> {
-    value.parse_as("subnet", "an IPv4 subnet from /8 to /21, such as 172.29.0.0/18", |text| {
-        text.parse().ok().filter(|it: &IpNet| (8..=21).contains(&it.prefix_len())).map(Some)
-    })
+    value.parse_as(
+        "subnet",
+        "an IPv4 subnet from /8 to /21, such as 172.29.0.0/18",
+        |text| {
+            text.parse()
+                .ok()
+                .filter(|it: &IpNet| (8..=21).contains(&it.prefix_len()))
+                .map(Some)
+        },
+    )
 }

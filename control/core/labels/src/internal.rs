@@ -47,5 +47,7 @@ internal! {
 }
 
 pub(crate) fn is_internal(key: &str) -> bool {
-    INTERNAL.iter().any(|(known, _)| key == *known || (known.ends_with('.') && key.starts_with(known)))
+    INTERNAL
+        .iter()
+        .any(|(known, _)| key == *known || (known.ends_with('.') && key.starts_with(known)))
 }

@@ -4,7 +4,7 @@
 //! validation, the cluster version check and the row in `docs/reference/labels.md` all come from that entry. A spec
 //! holds its labels as [`Parsed`], which parses them when they are set or decoded.
 //!
-//! meshd uses this crate as `mesh_core::label`, and clients use it as `mesh_api::label`.
+//! meshd uses this crate as `mesh_model::label`, and clients use it as `mesh_api::label`.
 //!
 //! # Examples
 //!

@@ -28,16 +28,30 @@ pub const SCOPES: [(Scope, &[Declaration]); 7] = [
 /// Returns advice for a user who has set the reserved `key` in a `scope` that does not have it.
 pub fn hint(scope: Scope, key: &str) -> String {
     let key = crate::route_option(key).map_or(key, |(option, _)| option);
-    let all =
-        || SCOPES.into_iter().flat_map(|(scope, labels)| labels.iter().map(move |label| (scope, label.key)));
+    let all = || {
+        SCOPES
+            .into_iter()
+            .flat_map(|(scope, labels)| labels.iter().map(move |label| (scope, label.key)))
+    };
     if let Some((owner, _)) = all().find(|(_, known)| *known == key) {
-        return format!("this key is a {} label; set it with {}", owner.name(), owner.set_with());
+        return format!(
+            "this key is a {} label; set it with {}",
+            owner.name(),
+            owner.set_with()
+        );
     }
-    let valid: Vec<_> = all().filter(|(owner, _)| *owner == scope).map(|(_, key)| key).collect();
+    let valid: Vec<_> = all()
+        .filter(|(owner, _)| *owner == scope)
+        .map(|(_, key)| key)
+        .collect();
     if valid.is_empty() {
         return format!("the prefix {PREFIX:?} is reserved; use another key");
     }
-    format!("the prefix {PREFIX:?} is reserved; valid {} labels: {}", scope.name(), valid.join(", "))
+    format!(
+        "the prefix {PREFIX:?} is reserved; valid {} labels: {}",
+        scope.name(),
+        valid.join(", ")
+    )
 }
 
 /// The labels of an object, together with their parsed values `T`. Clones share their memory.
@@ -80,22 +94,30 @@ impl<T: FromLabels> Parsed<T> {
 impl<T: Declared> Parsed<T> {
     /// Returns the labels that are unknown or have an invalid value.
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.undeclared().filter(|problem| !is_internal(&problem.key)).chain(self.0.invalid.iter().cloned())
+        self.undeclared()
+            .filter(|problem| !is_internal(&problem.key))
+            .chain(self.0.invalid.iter().cloned())
     }
 
     /// Checks labels that come from a client. Fails if a label is unknown or internal, or has an invalid value.
     pub fn check_request(&self) -> Result<(), Problem> {
-        self.undeclared().next().or_else(|| self.0.invalid.first().cloned()).map_or(Ok(()), Err)
+        self.undeclared()
+            .next()
+            .or_else(|| self.0.invalid.first().cloned())
+            .map_or(Ok(()), Err)
     }
 
     /// Checks labels that are about to be stored. Fails if there are [problems](Self::problems), or if a label needs a
     /// later version than `cluster_version`.
     pub fn check_write(&self, cluster_version: u16) -> Result<(), Problem> {
-        let too_new =
-            T::LABELS.iter().filter(|label| label.since > cluster_version && self.contains_key(label.key));
+        let too_new = T::LABELS
+            .iter()
+            .filter(|label| label.since > cluster_version && self.contains_key(label.key));
         let too_new = too_new.map(|label| Problem {
             key: label.key.to_owned(),
-            error: LabelError::NeedsUpgrade { required: label.since },
+            error: LabelError::NeedsUpgrade {
+                required: label.since,
+            },
         });
         too_new.chain(self.problems()).next().map_or(Ok(()), Err)
     }
@@ -103,7 +125,10 @@ impl<T: Declared> Parsed<T> {
     fn undeclared(&self) -> impl Iterator<Item = Problem> {
         self.keys()
             .filter(|key| key.starts_with(PREFIX) && T::declaration(key).is_none())
-            .map(|key| Problem { key: key.clone(), error: LabelError::Unknown(T::SCOPE) })
+            .map(|key| Problem {
+                key: key.clone(),
+                error: LabelError::Unknown(T::SCOPE),
+            })
     }
 }
 
@@ -111,7 +136,11 @@ impl<T: FromLabels> From<Labels> for Parsed<T> {
     fn from(labels: Labels) -> Self {
         let mut invalid = Vec::new();
         let values = T::from_labels(&labels, &mut invalid);
-        Self(Arc::new(Inner { labels, values, invalid }))
+        Self(Arc::new(Inner {
+            labels,
+            values,
+            invalid,
+        }))
     }
 }
 
@@ -195,12 +224,18 @@ mod tests {
 
     /// Checks the descriptions that consist of one literal value, such as `off`.
     fn assert_descriptions_match<T: Declared + Clone + PartialEq + fmt::Debug>() {
-        let literal =
-            |text: &'static str| text.strip_prefix('`')?.strip_suffix('`').filter(|it| !it.contains('`'));
+        let literal = |text: &'static str| {
+            text.strip_prefix('`')?
+                .strip_suffix('`')
+                .filter(|it| !it.contains('`'))
+        };
         for label in T::LABELS {
             let with = |text: &str| Parsed::<T>::from([(label.key.to_owned(), text.to_owned())]);
             let invalid = Some(with("?")).filter(|labels| labels.check_request().is_err());
-            for (text, actual) in [(label.default, Some(Parsed::default())), (label.if_invalid, invalid)] {
+            for (text, actual) in [
+                (label.default, Some(Parsed::default())),
+                (label.if_invalid, invalid),
+            ] {
                 if let Some((described, actual)) = literal(text).map(with).zip(actual) {
                     assert_eq!(described.check_request(), Ok(()));
                     assert_eq!(described.parsed(), actual.parsed(), "{}", label.key);
@@ -224,6 +259,9 @@ mod tests {
     fn internal_label_can_be_stored_but_not_requested() {
         let labels = Parsed::<ServiceValues>::from([(crate::ATTACHMENT.to_owned(), "web".to_owned())]);
         assert_eq!(labels.check_write(1), Ok(()));
-        assert_eq!(labels.check_request().unwrap_err().error, LabelError::Unknown(Scope::Service));
+        assert_eq!(
+            labels.check_request().unwrap_err().error,
+            LabelError::Unknown(Scope::Service)
+        );
     }
 }

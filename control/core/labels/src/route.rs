@@ -45,7 +45,9 @@ crate::labels!(RouteValues for Service including options: RouteOptions {
 
 /// Returns the key and the value of the label that sets `option` for `route`, which is `HOST[/PATH]`.
 pub fn option_for<'a>(labels: &'a Labels, option: &str, route: &str) -> Option<(&'a String, &'a String)> {
-    labels.get_key_value(&format!("{option}@{route}")).or_else(|| labels.get_key_value(option))
+    labels
+        .get_key_value(&format!("{option}@{route}"))
+        .or_else(|| labels.get_key_value(option))
 }
 
 /// Returns whether `key` is one of the [`ACCESS_OPTIONS`], for all routes or for one.
@@ -85,8 +87,13 @@ impl FromLabels for Routes {
         let (mut routes, mut certificates) = (listed(labels, &mut found), BTreeMap::new());
         for route in &mut routes {
             let options = options_of(labels, route, &mut found);
-            if let Some(secret) = options.certificate.as_ref().filter(|_| route.scheme != Scheme::Http)
-                && certificates.insert(route.host.clone(), secret.clone()).is_some_and(|old| old != *secret)
+            if let Some(secret) = options
+                .certificate
+                .as_ref()
+                .filter(|_| route.scheme != Scheme::Http)
+                && certificates
+                    .insert(route.host.clone(), secret.clone())
+                    .is_some_and(|old| old != *secret)
             {
                 found.push(problem(
                     CERTIFICATE,
@@ -98,10 +105,14 @@ impl FromLabels for Routes {
         }
         let mut unknown = None;
         for key in labels.keys() {
-            let Some((option, suffix)) = route_option(key) else { continue };
+            let Some((option, suffix)) = route_option(key) else {
+                continue;
+            };
             if Self::declaration(option).is_none() {
-                unknown =
-                    Some(Problem { key: crate::excerpt(key), error: LabelError::Unknown(Scope::Service) });
+                unknown = Some(Problem {
+                    key: crate::excerpt(key),
+                    error: LabelError::Unknown(Scope::Service),
+                });
             } else if let Some(name) = suffix.filter(|name| routes.iter().all(|it| it.to_string() != *name)) {
                 let reason = "the service has no such route; write HOST[/PATH] after the @ as `meshctl route ls` \
                               shows it, or remove the label";
@@ -112,12 +123,22 @@ impl FromLabels for Routes {
             route.disabled = unknown.as_ref().or(found.first()).map(ToString::to_string);
         }
         problems.append(&mut found);
-        Self { routing: Arc::new(Routing { routes, fallback }), certificates }
+        Self {
+            routing: Arc::new(Routing { routes, fallback }),
+            certificates,
+        }
     }
 }
 
 fn problem(key: &str, route: &impl ToString, reason: &'static str) -> Problem {
-    Problem { key: key.to_owned(), error: ValueError::Route { route: route.to_string(), reason }.into() }
+    Problem {
+        key: key.to_owned(),
+        error: ValueError::Route {
+            route: route.to_string(),
+            reason,
+        }
+        .into(),
+    }
 }
 
 /// Returns the routes without their options. The valid entries of an invalid list are included, so that their requests
@@ -125,17 +146,35 @@ fn problem(key: &str, route: &impl ToString, reason: &'static str) -> Problem {
 fn listed(labels: &Labels, problems: &mut Vec<Problem>) -> Vec<Route> {
     let mut routes = Vec::<Route>::new();
     for (key, scheme) in [(HTTPS, Scheme::Https), (HTTP, Scheme::Http)] {
-        let entries = labels.get(key).into_iter().flat_map(|list| list.split(',')).take(syntax::LIST_MAX);
+        let entries = labels
+            .get(key)
+            .into_iter()
+            .flat_map(|list| list.split(','))
+            .take(syntax::LIST_MAX);
         for RouteEntry { host, path, port } in entries.flat_map(str::parse) {
-            match routes.iter_mut().find(|route| route.host == host && route.path == path) {
+            match routes
+                .iter_mut()
+                .find(|route| route.host == host && route.path == path)
+            {
                 Some(route) if route.port != port => {
-                    problems.push(problem(key, route, "it is listed with two ports; keep one of them"));
+                    problems.push(problem(
+                        key,
+                        route,
+                        "it is listed with two ports; keep one of them",
+                    ));
                 }
                 Some(route) if route.scheme != scheme => route.scheme = Scheme::Both,
                 Some(_) => {}
                 None => {
                     let options = mesh_route::Options::default();
-                    routes.push(Route { host, path, port, scheme, options, disabled: None });
+                    routes.push(Route {
+                        host,
+                        path,
+                        port,
+                        scheme,
+                        options,
+                        disabled: None,
+                    });
                 }
             }
         }
@@ -151,7 +190,10 @@ fn options_of(labels: &Labels, route: &Route, problems: &mut Vec<Problem>) -> Ro
     let stack = labels.get(STACK).map(|stack| (STACK.to_owned(), stack.clone()));
     let mut found = Vec::new();
     let options = RouteOptions::from_labels(&own.chain(stack).collect(), &mut found);
-    let suffixed = found.into_iter().map(|it| Problem { key: format!("{}@{name}", it.key), ..it });
+    let suffixed = found.into_iter().map(|it| Problem {
+        key: format!("{}@{name}", it.key),
+        ..it
+    });
     problems.extend(suffixed.filter(|problem| labels.contains_key(&problem.key)));
     options
 }

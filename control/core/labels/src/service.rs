@@ -12,6 +12,7 @@ use mesh_route::{AppProtocol, RequestOptions, Retry};
 use minicbor::{Decode, Encode};
 
 use crate::cron::{Overlap, Schedule, time_zone};
+use crate::declaration::BACKUP_KEY;
 use crate::duration::duration;
 use crate::requests;
 use crate::value::{Value, ValueError};
@@ -118,12 +119,21 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: true => "`on`",
     }
 
-    /// Keeps each replica on the node where it has mounted a writable directory of a local disk.
+    /// Starts each replica on a node where its writable directory of a local disk has contents, and keeps it there.
     PIN_DIRECTORIES = "mesh.pin-directories" => pin_directories: bool {
         since: 4,
         parse: Value::switch => "`on`, `off`",
         default: true => "`on`",
         if_invalid: true => "`on`",
+    }
+
+    /// Selects whether `meshctl backup` saves the directories that pin the service's replicas. It does not affect
+    /// volumes.
+    BACKUP_DIRECTORIES = BACKUP_KEY => backs_up_directories: Option<bool> {
+        since: 5,
+        parse: |value| value.switch().map(Some) => "`on`, `off`",
+        default: None => "They are saved, except for system, home and very large directories",
+        if_invalid: None => "the default",
     }
 
     /// Records the meaning that `meshctl stack deploy` gives the Compose files of the service's stack. Change it with
@@ -154,8 +164,8 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: true => "`on`",
     }
 
-    /// Passes a task's anonymous volumes to the task that replaces it on the same node. A Compose file that does not
-    /// declare version 3 sets this label.
+    /// Passes a task's anonymous volumes to the task that replaces it. With one replica, they are kept like named
+    /// volumes. The dialect `compose` sets this label, and `off` declares the data disposable.
     REUSE_ANONYMOUS_VOLUMES = "mesh.reuse-anonymous-volumes" => reuse_anonymous_volumes: bool {
         since: 4,
         parse: Value::switch => "`on`, `off`",
@@ -277,7 +287,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         since: 4,
         parse: |value| rules(value, Label::Clients)
             => "`none`, or a comma-separated list such as `203.0.113.0/24:443, 198.51.100.7`",
-        default: None => "All clients",
+        default: None => "All clients, but the port of a database accepts only private addresses and nodes",
         if_invalid: Some(Rules::default()) => "`none`",
     }
 
@@ -347,7 +357,9 @@ impl ServiceValues {
 
     /// Returns whether the port `published` is restricted to 127.0.0.1.
     pub fn is_loopback_only(&self, published: u16, udp: bool) -> bool {
-        self.loopback_ports.iter().any(|ports| ports.contains(published, udp))
+        self.loopback_ports
+            .iter()
+            .any(|ports| ports.contains(published, udp))
     }
 }
 
@@ -358,8 +370,10 @@ pub enum UpdateSetting {
     FailureAction,
 }
 
-const UPDATE_SETTINGS: [(&str, UpdateSetting); 2] =
-    [("order", UpdateSetting::Order), ("failure-action", UpdateSetting::FailureAction)];
+const UPDATE_SETTINGS: [(&str, UpdateSetting); 2] = [
+    ("order", UpdateSetting::Order),
+    ("failure-action", UpdateSetting::FailureAction),
+];
 
 /// A load-balancing algorithm, which selects the task for a new flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -375,8 +389,11 @@ pub enum Method {
     LeastConnections,
 }
 
-const METHODS: [(&str, Method); 3] =
-    [("rr", Method::RoundRobin), ("maglev", Method::Maglev), ("least", Method::LeastConnections)];
+const METHODS: [(&str, Method); 3] = [
+    ("rr", Method::RoundRobin),
+    ("maglev", Method::Maglev),
+    ("least", Method::LeastConnections),
+];
 
 /// A service that must reach a state before another service starts or is updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -388,7 +405,10 @@ pub struct Dependency {
 impl Dependency {
     /// Returns a dependency on a name that no service can have. Clients that wait for the dependency print the name.
     fn never_ready() -> Self {
-        Self { service: format!("(invalid label {DEPENDS_ON})"), condition: Condition::Started }
+        Self {
+            service: format!("(invalid label {DEPENDS_ON})"),
+            condition: Condition::Started,
+        }
     }
 }
 
@@ -430,17 +450,28 @@ pub enum Locality {
 pub fn is_name(text: &str) -> bool {
     let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
-    let inner = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    let inner = bytes
+        .iter()
+        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
     bytes.len() <= NAME_MAX && edge(bytes.first()) && edge(bytes.last()) && inner
 }
 
 fn dependency(value: Value) -> Result<Dependency, ValueError> {
-    value.parse_as("dependency", "SERVICE:started, SERVICE:healthy or SERVICE:completed", |text| {
-        let (service, condition) = text.split_once(':').unwrap_or((text, "started"));
-        let conditions = [Condition::Started, Condition::Healthy, Condition::Completed];
-        let condition = conditions.into_iter().find(|known| known.to_string() == condition)?;
-        is_name(service).then(|| Dependency { service: service.to_owned(), condition })
-    })
+    value.parse_as(
+        "dependency",
+        "SERVICE:started, SERVICE:healthy or SERVICE:completed",
+        |text| {
+            let (service, condition) = text.split_once(':').unwrap_or((text, "started"));
+            let conditions = [Condition::Started, Condition::Healthy, Condition::Completed];
+            let condition = conditions
+                .into_iter()
+                .find(|known| known.to_string() == condition)?;
+            is_name(service).then(|| Dependency {
+                service: service.to_owned(),
+                condition,
+            })
+        },
+    )
 }
 
 fn time_limit(value: Value) -> Result<Option<Duration>, ValueError> {
@@ -449,7 +480,10 @@ fn time_limit(value: Value) -> Result<Option<Duration>, ValueError> {
 
 fn percentage(value: Value) -> Result<u8, ValueError> {
     value.parse_as("percentage", "1% to 99%, including the % sign", |text| {
-        text.strip_suffix('%')?.parse().ok().filter(|share| (1..100).contains(share))
+        text.strip_suffix('%')?
+            .parse()
+            .ok()
+            .filter(|share| (1..100).contains(share))
     })
 }
 

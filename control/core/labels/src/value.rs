@@ -19,9 +19,16 @@ pub fn excerpt(text: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
     #[error("{text:?} is not a valid {kind}; use {usage}")]
-    Malformed { text: String, kind: &'static str, usage: &'static str },
+    Malformed {
+        text: String,
+        kind: &'static str,
+        usage: &'static str,
+    },
     #[error("expected {}, got {text:?}", alternatives(choices))]
-    Choice { text: String, choices: Vec<&'static str> },
+    Choice {
+        text: String,
+        choices: Vec<&'static str>,
+    },
     #[error(
         "{text:?} is not a valid schedule ({reason}); use MINUTE HOUR DAY MONTH WEEKDAY, such as \"0 3 * * *\""
     )]
@@ -29,7 +36,10 @@ pub enum ValueError {
     #[error(transparent)]
     Rule(#[from] RuleError),
     #[error("{text:?} is not a valid route: {reason}")]
-    RouteSyntax { text: String, reason: mesh_route::SyntaxError },
+    RouteSyntax {
+        text: String,
+        reason: mesh_route::SyntaxError,
+    },
     #[error("route {route:?}: {reason}")]
     Route { route: String, reason: &'static str },
     #[error("the gateway manages the header {name} itself; remove it from the label")]
@@ -67,7 +77,10 @@ impl Value<'_> {
 
     /// Parses a comma-separated list.
     pub fn list<T>(self, entry: impl Fn(Self) -> Result<T, ValueError>) -> Result<Vec<T>, ValueError> {
-        self.text.split(',').map(|text| entry(Self { text, ..self })).collect()
+        self.text
+            .split(',')
+            .map(|text| entry(Self { text, ..self }))
+            .collect()
     }
 
     /// Parses the value with `parse`. If that returns `None`, fails with "… is not a valid `kind`; use `usage`".
@@ -77,7 +90,11 @@ impl Value<'_> {
         usage: &'static str,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<T, ValueError> {
-        parse(self.text).ok_or_else(|| ValueError::Malformed { text: excerpt(self.text), kind, usage })
+        parse(self.text).ok_or_else(|| ValueError::Malformed {
+            text: excerpt(self.text),
+            kind,
+            usage,
+        })
     }
 }
 

@@ -4,26 +4,25 @@
 //! the container shares. The task is pinned to the container's node, and the service is removed when the task ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+
+use mesh_model::id::{Entropy, NodeId, ServiceId};
+use mesh_model::label::ATTACHMENT;
+use mesh_model::name::{SANDBOX_PREFIX, is_alias};
+use mesh_model::object::{Network, ObjectKind};
+use mesh_model::port::{PublishMode, PublishedPort};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{
+    Constraint, ConstraintKey, EndpointMode, EndpointSpec, NetworkAttachment, Placement, ServiceMode,
+    ServiceSpec, TaskSpec, UpdateConfig, sandbox_spec,
+};
+use mesh_model::text::excerpt;
+use mesh_model::time::Timestamp;
 
 use super::create_service;
 use super::description::HOSTNAME_MAX;
-use crate::allocate;
-use crate::id::{Entropy, NodeId, ServiceId};
-use crate::label::ATTACHMENT;
-use crate::name::{SANDBOX_PREFIX, is_alias};
-use crate::object::Network;
-use crate::port::{PublishMode, PublishedPort};
-use crate::refusal::Refusal;
-use crate::secret::SecretString;
-use crate::spec::{
-    Constraint, ConstraintKey, ContainerSpec, EndpointMode, EndpointSpec, HealthConfig, HealthTest,
-    NetworkAttachment, Placement, Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec,
-    TaskSpec, UpdateConfig,
-};
-use crate::store::{Key, LookupError, ObjectKind, Store, Transaction};
-use crate::text::{MESSAGE_MAX, excerpt, sanitize_text};
-use crate::time::Timestamp;
+use crate::command::refusal::Refusal;
+use crate::leader::allocate;
+use crate::store::{Key, LookupError, Store, Transaction};
 
 /// Maximum number of attached standalone containers per node.
 pub const ATTACHMENTS_MAX: usize = 1000;
@@ -35,10 +34,6 @@ const NODE_PORTS_MAX: usize = 256;
 /// Maximum total length in bytes of a container's network names and aliases. Together with [`ATTACHMENTS_MAX`], it
 /// limits how much one node can add to the cluster state.
 const NAMES_BYTES_MAX: usize = 4096;
-
-/// The image and arguments of the idle task that keeps a standalone container's network namespace alive. Every node has
-/// this image. The arguments make the image's program wait for a signal without opening a port.
-const IDLE_COMMAND: (&str, [&str; 2]) = ("mesh/whoami:1", ["--start-delay", "876000h"]);
 
 /// A request to attach a standalone container to networks or to publish its ports.
 #[derive(Debug, Clone, Default)]
@@ -57,13 +52,20 @@ impl AttachContainer {
     /// Fails if the names in the request are too long to store. Validating the service is not enough, because a host
     /// name template of any length can expand to a valid name.
     fn check_size(&self) -> Result<(), Refusal> {
-        if self.hostname.as_ref().is_some_and(|hostname| hostname.len() > HOSTNAME_MAX) {
+        if self
+            .hostname
+            .as_ref()
+            .is_some_and(|hostname| hostname.len() > HOSTNAME_MAX)
+        {
             return Err(Refusal::over_limit(
                 "hostname",
                 format!("must be at most {HOSTNAME_MAX} bytes long"),
             ));
         }
-        let names = self.networks.iter().flat_map(|(network, aliases)| aliases.iter().chain([network]));
+        let names = self
+            .networks
+            .iter()
+            .flat_map(|(network, aliases)| aliases.iter().chain([network]));
         if names.map(|name| name.len().max(1)).sum::<usize>() > NAMES_BYTES_MAX {
             let reason =
                 format!("a container's network names and aliases can have {NAMES_BYTES_MAX} bytes in total");
@@ -73,35 +75,14 @@ impl AttachContainer {
     }
 }
 
-/// Returns the spec of a sandbox task: an idle task that holds the network namespace of the container called `name`.
-pub fn sandbox_spec(mut name: String, hostname: Option<String>) -> TaskSpec {
-    sanitize_text(&mut name, MESSAGE_MAX);
-    let (image, args) = IDLE_COMMAND;
-    TaskSpec {
-        container: ContainerSpec {
-            image: image.to_owned(),
-            args: args.map(str::to_owned).to_vec(),
-            labels: [(ATTACHMENT.to_owned(), name)].into(),
-            hostname,
-            // Use a short stop grace period. The sandbox task's idle process can miss a stop signal while it is
-            // starting. It then keeps running until the grace period ends.
-            stop_grace_period: Some(Duration::from_secs(1)),
-            health: HealthConfig { test: HealthTest::Disabled, ..HealthConfig::default() },
-            ..ContainerSpec::default()
-        },
-        resources: Resources::default(),
-        restart: RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() },
-        placement: Placement::default(),
-        networks: Vec::new(),
-        force_update: 0,
-    }
-}
-
 /// Returns the node of the standalone container for which [`attach_container`] has created `spec`, or `None` for the
 /// spec of any other task.
 pub fn attached_node(spec: &TaskSpec) -> Option<NodeId> {
-    let here =
-        spec.placement.constraints.first().filter(|_| spec.container.labels.contains_key(ATTACHMENT))?;
+    let here = spec
+        .placement
+        .constraints
+        .first()
+        .filter(|_| spec.container.labels.contains_key(ATTACHMENT))?;
     here.value.parse().ok()
 }
 
@@ -131,7 +112,11 @@ pub fn attach_container(
             aliases: aliases.into_iter().collect(),
         })
     };
-    let networks: Vec<_> = wanted.networks.iter().map(joined).collect::<Result<_, Refusal>>()?;
+    let networks: Vec<_> = wanted
+        .networks
+        .iter()
+        .map(joined)
+        .collect::<Result<_, Refusal>>()?;
     let here = Constraint {
         key: ConstraintKey::NodeId,
         equal: true,
@@ -139,16 +124,24 @@ pub fn attach_container(
         written: format!("node.id=={node}"),
     };
     // The task of a removed service keeps its addresses until the node reports that the task has ended.
-    let unfinished = store.node_tasks(node).filter(|task| !task.status.state.is_final());
+    let unfinished = store
+        .node_tasks(node)
+        .filter(|task| !task.status.state.is_final());
     let others: BTreeMap<_, _> = (store.services().map(|service| (service.id, &service.spec.task)))
         .chain(unfinished.map(|task| (task.service, &*task.spec)))
         .filter(|(_, spec)| attached_node(spec) == Some(node))
         .collect();
     if networks.is_empty() && wanted.ports.is_empty() {
-        return Err(Refusal::invalid("networks", "specify at least one network or published port"));
+        return Err(Refusal::invalid(
+            "networks",
+            "specify at least one network or published port",
+        ));
     }
-    let published: usize =
-        others.keys().filter_map(|id| store.service(*id)).map(|it| it.spec.endpoint.ports.len()).sum();
+    let published: usize = others
+        .keys()
+        .filter_map(|id| store.service(*id))
+        .map(|it| it.spec.endpoint.ports.len())
+        .sum();
     if published + wanted.ports.len() > NODE_PORTS_MAX {
         let reason = format!("the containers of one node can publish at most {NODE_PORTS_MAX} ports");
         return Err(Refusal::over_limit("ports", reason));
@@ -161,20 +154,37 @@ pub fn attach_container(
     }
     let mut joined = networks.iter().filter_map(|joined| store.network(joined.network));
     joined.try_for_each(|network| check_address_quota(store, &others, network))?;
-    let placement = Placement { constraints: vec![here], ..Placement::default() };
-    let task = TaskSpec { placement, networks, ..sandbox_spec(wanted.name, wanted.hostname) };
-    let ports = wanted.ports.iter().map(|port| PublishedPort { mode: PublishMode::Host, ..*port }).collect();
+    let placement = Placement {
+        constraints: vec![here],
+        ..Placement::default()
+    };
+    let task = TaskSpec {
+        placement,
+        networks,
+        ..sandbox_spec(wanted.name, wanted.hostname)
+    };
+    let ports = wanted
+        .ports
+        .iter()
+        .map(|port| PublishedPort {
+            mode: PublishMode::Host,
+            ..*port
+        })
+        .collect();
     let name = format!("{SANDBOX_PREFIX}{}", ServiceId::new(entropy));
     let spec = ServiceSpec {
         name: name.parse().map_err(|_| Refusal::invalid("name", name))?,
         labels: task.container.labels.clone().into(),
         mode: ServiceMode::Replicated { replicas: 1 },
         task,
-        endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports },
+        endpoint: EndpointSpec {
+            mode: EndpointMode::Dnsrr,
+            ports,
+        },
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
-        spelling: crate::spec::Spelling::default(),
+        spelling: mesh_model::spec::Spelling::default(),
     };
     create_service(store, spec, now, entropy)
 }
@@ -189,11 +199,18 @@ fn check_address_quota(
     network: &Network,
 ) -> Result<(), Refusal> {
     let is_own = |owner: &Key| match owner {
-        Key::Task(task) => store.task(*task).is_some_and(|task| own.contains_key(&task.service)),
+        Key::Task(task) => store
+            .task(*task)
+            .is_some_and(|task| own.contains_key(&task.service)),
         _ => false,
     };
-    let of_others = store.network_addresses(network.id).filter(|(_, owner)| !is_own(owner)).count();
-    let share = allocate::address_count(network).saturating_sub(of_others).div_ceil(2);
+    let of_others = store
+        .network_addresses(network.id)
+        .filter(|(_, owner)| !is_own(owner))
+        .count();
+    let share = allocate::address_count(network)
+        .saturating_sub(of_others)
+        .div_ceil(2);
     let is_there = |spec: &&&TaskSpec| spec.networks.iter().any(|joined| joined.network == network.id);
     if own.values().filter(is_there).count() < share {
         return Ok(());
@@ -202,20 +219,32 @@ fn check_address_quota(
         "this node already has {share} containers in the network; the containers of one node may use at \
          most half of the available addresses"
     );
-    Err(Refusal::over_limit(format!("network {}", network.spec.name), reason))
+    Err(Refusal::over_limit(
+        format!("network {}", network.spec.name),
+        reason,
+    ))
 }
 
 /// Returns the network whose name or full ID is `text`. Fails if it does not exist or is not attachable.
 ///
 /// ID prefixes are not accepted. The name of a local Docker network could be mistaken for such a prefix.
 fn attachable<'a>(store: &'a Store, text: &str) -> Result<&'a Network, Refusal> {
-    let by_id = || text.parse().ok().and_then(|id| store.network(id)).filter(|network| !network.is_removed);
+    let by_id = || {
+        text.parse()
+            .ok()
+            .and_then(|id| store.network(id))
+            .filter(|network| !network.is_removed)
+    };
     let found = store.network_by_name(text).or_else(by_id);
-    let network =
-        found.ok_or_else(|| LookupError::NotFound { kind: ObjectKind::Network, text: excerpt(text) })?;
+    let network = found.ok_or_else(|| LookupError::NotFound {
+        kind: ObjectKind::Network,
+        text: excerpt(text),
+    })?;
     if network.spec.attachable {
         Ok(network)
     } else {
-        Err(Refusal::NotAttachable { network: network.spec.name.to_string() })
+        Err(Refusal::NotAttachable {
+            network: network.spec.name.to_string(),
+        })
     }
 }

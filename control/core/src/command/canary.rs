@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use mesh_model::canary_analysis::Analysis;
+use mesh_model::id::ServiceId;
+use mesh_model::time::Timestamp;
+
 use super::find;
-use crate::canary_analysis::Analysis;
-use crate::id::ServiceId;
-use crate::orchestrate::canary;
-use crate::refusal::Refusal;
+use crate::command::refusal::Refusal;
+use crate::leader::orchestrate::canary;
 use crate::store::{Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// Minimum time between two store writes that update the canary's evidence but not its verdict. Evidence collected
 /// since the last write is lost if the leader changes.
@@ -25,13 +26,20 @@ pub fn record_canary_analysis(
     now: Timestamp,
 ) -> Option<Transaction> {
     let service = store.service(id)?;
-    let stored = service.running_analysis().filter(|it| it.spec_version == analysis.spec_version)?;
-    let analysis = Analysis { ready_at: stored.ready_at, ..analysis.clone() };
+    let stored = service
+        .running_analysis()
+        .filter(|it| it.spec_version == analysis.spec_version)?;
+    let analysis = Analysis {
+        ready_at: stored.ready_at,
+        ..analysis.clone()
+    };
     let is_due = analysis != stored && now.since(service.meta.updated_at) >= SAVE_INTERVAL;
     (is_due || (analysis.verdict, analysis.finding) != (stored.verdict, stored.finding)).then(|| {
         Transaction {
             at: now,
-            writes: vec![Write::update(canary::with_analysis(store, service, analysis, now).into())],
+            writes: vec![Write::update(
+                canary::with_analysis(store, service, analysis, now).into(),
+            )],
         }
     })
 }
@@ -43,7 +51,13 @@ pub fn promote_canary(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
     let service = find::service(store, id)?;
     let promoted = canary::promoted(store, service).ok_or_else(|| {
         let name = &service.spec.name;
-        Refusal::invalid("service", format!("{name} has no running canary; see `meshctl service ps {name}`"))
+        Refusal::invalid(
+            "service",
+            format!("{name} has no running canary; see `meshctl service ps {name}`"),
+        )
     })?;
-    Ok(Transaction { at: now, writes: vec![Write::update(promoted.into())] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(promoted.into())],
+    })
 }

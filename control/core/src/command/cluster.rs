@@ -1,22 +1,23 @@
 //! Commands that initialise the cluster and update its settings and version.
 
+use mesh_model::encryption::{Reason, Stage};
+use mesh_model::id::{ClusterId, Entropy};
+use mesh_model::label::{
+    ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
+    ENCRYPTION, GATEWAY_SUBNET, GatewayValues, IPV6,
+};
+use mesh_model::object::{Cluster, Meta, Monitoring, Node, NodeState, VNI_MIN};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::ClusterSpec;
+use mesh_model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
-use crate::allocate::{choose_gateway_subnet, present_nodes};
-use crate::encryption::{Reason, Stage};
-use crate::id::{ClusterId, Entropy};
-use crate::label::{
-    ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
-    ENCRYPTION, GATEWAY_SUBNET, GatewayValues, IPV6,
-};
-use crate::object::{Cluster, Meta, Monitoring, Node, NodeState, VNI_MIN};
-use crate::refusal::Refusal;
-use crate::secret::SecretString;
-use crate::spec::ClusterSpec;
+use crate::command::refusal::Refusal;
+use crate::features::encryption::{tunnel_only_nodes, wants_encryption};
+use crate::leader::allocate::{choose_gateway_subnet, present_nodes};
 use crate::store::{Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// The parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -56,7 +57,8 @@ pub struct UpdateCluster {
 }
 
 /// Builds the transaction that creates the cluster, its first node and the ingress network, and reserves the gateway's
-/// subnet. Unless the spec decides, encryption and IPv6 are on if the node's addresses give a [`Reason`].
+/// subnet. Unless the spec decides, encryption and IPv6 are on if the node's addresses give a [`Reason`], and
+/// the cloud metadata addresses are blocked.
 ///
 /// Fails if `store` already contains a cluster or the request is invalid.
 pub fn init_cluster(
@@ -69,10 +71,11 @@ pub fn init_cluster(
         return Err(Refusal::AlreadyInitialized);
     }
     validate::new_cluster(&request.spec)?;
+    crate::features::rehearsal::check_settings(store, &request.spec)?;
     check_dns_secret(store, &request.spec)?;
     let version = request.node.description.versions.max;
     validate::declared(&request.spec.labels, version)?;
-    crate::routes::check_settings(store, &request.spec.labels.parsed().gateway)?;
+    crate::features::routes::check_settings(store, &request.spec.labels.parsed().gateway)?;
     let description = request.node.description.clone();
     let mut node = new_node(request.node, version)?;
     let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
@@ -81,20 +84,36 @@ pub fn init_cluster(
             labels.extend([(key.to_owned(), "on".to_owned())]);
         }
     }
-    let encryption = if labels.parsed().encryption { Stage::On } else { Stage::Off };
+    if !labels.contains_key(BLOCK_METADATA) {
+        labels.insert(BLOCK_METADATA.to_owned(), "on".to_owned());
+    }
+    let encryption = if labels.parsed().encryption {
+        Stage::On
+    } else {
+        Stage::Off
+    };
     tunnel::number_first_manager(store, &mut node, encryption)?;
     // The subnets must avoid the interface addresses, which the stored node lacks until its first session.
-    let host = Node { description, ..node.clone() };
+    let host = Node {
+        description,
+        ..node.clone()
+    };
     let ingress = network::ingress(&request.spec, &host, entropy)?;
     if let Some(subnet) = request.spec.labels.parsed().gateway.subnet {
         network::check_gateway_subnet(store, std::iter::once(&node), subnet)?;
     } else {
         let subnet = choose_gateway_subnet(&request.spec, ingress.subnet, &host)?;
-        request.spec.labels.extend([(GATEWAY_SUBNET.to_owned(), subnet.to_string())]);
+        request
+            .spec
+            .labels
+            .extend([(GATEWAY_SUBNET.to_owned(), subnet.to_string())]);
     }
-    let digest = Sha256::new_with_prefix(IPV6).chain_update(request.signing_key.expose()).finalize();
+    let digest = Sha256::new_with_prefix(IPV6)
+        .chain_update(request.signing_key.expose())
+        .finalize();
     let cluster = Cluster {
         ipv6_seed: std::array::from_fn(|index| digest[index]),
+        former_pins: Vec::new(),
         id: request.id,
         meta: Meta::default(),
         spec: request.spec,
@@ -112,8 +131,11 @@ pub fn init_cluster(
         monitoring: Monitoring::default(),
         encryption,
     };
-    let writes =
-        vec![Write::create(cluster.into()), Write::create(node.into()), Write::create(ingress.into())];
+    let writes = vec![
+        Write::create(cluster.into()),
+        Write::create(node.into()),
+        Write::create(ingress.into()),
+    ];
     Ok(Transaction { at: now, writes })
 }
 
@@ -137,23 +159,31 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
             ACME_ROOT,
             ACME_DNS_SECRET,
         ]) {
-            let kept = cluster.spec.labels.get(key).filter(|_| !spec.labels.contains_key(key));
-            spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
+            let kept = cluster
+                .spec
+                .labels
+                .get(key)
+                .filter(|_| !spec.labels.contains_key(key));
+            spec.labels
+                .extend(kept.map(|value| (key.to_owned(), value.clone())));
         }
         validate::cluster(&spec)?;
+        crate::features::rehearsal::check_settings(store, &spec)?;
         validate::declared(&spec.labels, cluster.version)?;
-        crate::routes::check_settings(store, &spec.labels.parsed().gateway)?;
+        crate::features::routes::check_settings(store, &spec.labels.parsed().gateway)?;
         check_immutable_settings(&cluster.spec, &spec)?;
         if let Some(subnet) = spec.labels.parsed().gateway.subnet
             && cluster.spec.labels.parsed().gateway.subnet != Some(subnet)
         {
             network::check_gateway_subnet(store, present_nodes(store), subnet)?;
         }
-        if store.wants_encryption()
+        if wants_encryption(store)
             && !spec.labels.parsed().encryption
-            && let nodes @ [_, ..] = &store.tunnel_only_nodes()[..]
+            && let nodes @ [_, ..] = &tunnel_only_nodes(store)[..]
         {
-            return Err(Refusal::TunnelInUse { nodes: nodes.to_vec() });
+            return Err(Refusal::TunnelInUse {
+                nodes: nodes.to_vec(),
+            });
         }
         check_dns_secret(store, &spec)?;
         cluster.spec = spec;
@@ -161,7 +191,10 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     cluster.worker_token = request.worker_token.unwrap_or(cluster.worker_token);
     cluster.manager_token = request.manager_token.unwrap_or(cluster.manager_token);
     cluster.unlock_key = request.unlock_key.unwrap_or(cluster.unlock_key);
-    Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(cluster.into())],
+    })
 }
 
 /// Builds the transaction that raises the cluster's version to the highest version that all nodes support. For a node
@@ -170,31 +203,56 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
 /// The transaction is empty if no node supports a higher version. Fails if some nodes support one and others do not.
 pub fn finalize_upgrade(store: &Store, now: Timestamp) -> Result<Transaction, Refusal> {
     let cluster = find::cluster(store)?;
-    let members = || store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+    let members = || {
+        store
+            .nodes()
+            .filter(|node| node.status.state != NodeState::Disconnected)
+    };
     let newest = || members().map(|node| node.description.versions.max);
     let version = newest().min().unwrap_or_default();
     if version > cluster.version {
-        let cluster = Cluster { version, ..Cluster::clone(cluster) };
-        return Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] });
+        let cluster = Cluster {
+            version,
+            ..Cluster::clone(cluster)
+        };
+        return Ok(Transaction {
+            at: now,
+            writes: vec![Write::update(cluster.into())],
+        });
     }
     if newest().all(|max| max <= cluster.version) {
-        return Ok(Transaction { at: now, writes: Vec::new() });
+        return Ok(Transaction {
+            at: now,
+            writes: Vec::new(),
+        });
     }
     let outdated = members().filter(|node| node.description.versions.max <= cluster.version);
     let mut nodes: Vec<_> = outdated.map(|node| node.description.hostname.clone()).collect();
     nodes.sort();
-    Err(Refusal::NodesNotUpgraded { next: cluster.version + 1, nodes })
+    Err(Refusal::NodesNotUpgraded {
+        next: cluster.version + 1,
+        nodes,
+    })
 }
 
 /// Fails if `new` changes a setting that is immutable because existing networks and nodes depend on it.
 fn check_immutable_settings(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), Refusal> {
     let fixed = [
-        ("default address pool", old.default_address_pool == new.default_address_pool),
-        ("default address pool mask length", old.subnet_prefix_len == new.subnet_prefix_len),
+        (
+            "default address pool",
+            old.default_address_pool == new.default_address_pool,
+        ),
+        (
+            "default address pool mask length",
+            old.subnet_prefix_len == new.subnet_prefix_len,
+        ),
         ("data path port", old.data_path_port == new.data_path_port),
     ];
     match fixed.iter().find(|(_, same)| !same) {
-        Some((field, _)) => Err(Refusal::invalid(*field, "can only be set when the cluster is initialized")),
+        Some((field, _)) => Err(Refusal::invalid(
+            *field,
+            "can only be set when the cluster is initialized",
+        )),
         None => Ok(()),
     }
 }

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use mesh_model::content::{Content, ContentSpec, Data};
+use mesh_model::id::{Entropy, Id};
+use mesh_model::label;
+use mesh_model::object::{Meta, Task, UpdateState};
+use mesh_model::spec::Labels;
+use mesh_model::time::Timestamp;
+
 use super::{find, validate};
-use crate::content::{Content, ContentSpec, Data};
-use crate::id::{Entropy, Id};
-use crate::label;
-use crate::object::{Meta, Task, UpdateState};
-use crate::refusal::Refusal;
-use crate::spec::Labels;
+use crate::command::refusal::Refusal;
 use crate::store::{ContentKind, Expect, Key, Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// Builds the transaction that creates a secret or config. Fails if the name is in use, or if the labels or the data
 /// size are invalid.
@@ -26,11 +27,24 @@ pub fn create_content<K: ContentKind>(
         return Err(Refusal::ContentSize { rule: K::DATA_RULE });
     }
     if K::table(store).by_name(spec.name.as_str()).is_some() {
-        return Err(Refusal::ContentExists { kind: K::KIND, name: spec.name.to_string() });
+        return Err(Refusal::ContentExists {
+            kind: K::KIND,
+            name: spec.name.to_string(),
+        });
     }
-    let content = Content::<K> { id: Id::new(entropy), meta: Meta::default(), spec };
+    let content = Content::<K> {
+        id: Id::new(entropy),
+        meta: Meta::default(),
+        spec,
+    };
     let id = content.id;
-    Ok((id, Transaction { at: now, writes: vec![Write::create(content.into())] }))
+    Ok((
+        id,
+        Transaction {
+            at: now,
+            writes: vec![Write::create(content.into())],
+        },
+    ))
 }
 
 /// Builds the transaction that replaces the labels of a secret or config.
@@ -57,10 +71,22 @@ pub fn update_content<K: ContentKind>(
     }
     check_labels(store, &labels)?;
     labels.extend(
-        old.spec.labels.get_key_value(label::TEMPLATE).map(|(key, text)| (key.clone(), text.clone())),
+        old.spec
+            .labels
+            .get_key_value(label::TEMPLATE)
+            .map(|(key, text)| (key.clone(), text.clone())),
     );
-    let content = Content { spec: ContentSpec { labels, ..old.spec.clone() }, ..Content::clone(old) };
-    Ok(Transaction { at: now, writes: vec![Write::update(content.into())] })
+    let content = Content {
+        spec: ContentSpec {
+            labels,
+            ..old.spec.clone()
+        },
+        ..Content::clone(old)
+    };
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(content.into())],
+    })
 }
 
 fn check_labels(store: &Store, labels: &Labels) -> Result<(), Refusal> {
@@ -78,32 +104,64 @@ pub fn remove_content<K: ContentKind>(
     let services = users(store, id);
     if !services.is_empty() {
         let name = content.spec.name.to_string();
-        return Err(Refusal::ContentInUse { kind: K::KIND, name, services: services.into_iter().collect() });
+        return Err(Refusal::ContentInUse {
+            kind: K::KIND,
+            name,
+            services: services.into_iter().collect(),
+        });
     }
-    let dns = find::cluster(store)?.spec.labels.parsed().acme_dns_secret.as_ref();
-    if dns.and_then(|name| store.secrets().by_name(name)).is_some_and(|it| Key::Secret(it.id) == K::key(id)) {
+    let dns = find::cluster(store)?
+        .spec
+        .labels
+        .parsed()
+        .acme_dns_secret
+        .as_ref();
+    if dns
+        .and_then(|name| store.secrets().by_name(name))
+        .is_some_and(|it| Key::Secret(it.id) == K::key(id))
+    {
         let reason =
             "ACME uses it; select another secret or none with `meshctl swarm update --acme-dns-secret`";
         return Err(Refusal::invalid("secret", reason));
     }
     let expect = Expect::Version(content.meta.version);
-    Ok(Transaction { at: now, writes: vec![Write::Delete { key: K::key(id), expect }] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::Delete {
+            key: K::key(id),
+            expect,
+        }],
+    })
 }
 
 /// Returns the names of the services that use the secret or config `id`. A service counts if its spec refers to `id`.
 /// It also counts if one of its tasks refers to `id` and should still be running.
 fn users<K: ContentKind>(store: &Store, id: Id<K>) -> BTreeSet<String> {
     let services = K::table(store).users(id);
-    let tasks =
-        store.tasks().filter(|task| task.may_run() && references_content(task, id)).map(|task| task.service);
+    let tasks = store
+        .tasks()
+        .filter(|task| task.may_run() && references_content(task, id))
+        .map(|task| task.service);
     let names = services.chain(tasks).filter_map(|service| store.service(service));
     let routed = store.services().filter(|service| {
-        let is_updating = service.update.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
-        let specs =
-            service.previous_spec.as_deref().filter(|_| is_updating).into_iter().chain([&service.spec]);
-        specs.flat_map(|spec| K::table(store).of_routes(spec)).any(|it| it == id)
+        let is_updating = service
+            .update
+            .as_ref()
+            .is_some_and(|it| it.state == UpdateState::Updating);
+        let specs = service
+            .previous_spec
+            .as_deref()
+            .filter(|_| is_updating)
+            .into_iter()
+            .chain([&service.spec]);
+        specs
+            .flat_map(|spec| K::table(store).of_routes(spec))
+            .any(|it| it == id)
     });
-    names.chain(routed).map(|service| service.spec.name.to_string()).collect()
+    names
+        .chain(routed)
+        .map(|service| service.spec.name.to_string())
+        .collect()
 }
 
 fn references_content<K: ContentKind>(task: &Task, id: Id<K>) -> bool {

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::refusal::Refusal;
-use crate::spec::{ContainerSpec, FileTarget};
-use crate::store::ObjectKind;
-use crate::text::excerpt;
+use mesh_model::content::content_path;
+use mesh_model::object::ObjectKind;
+use mesh_model::spec::{ContainerSpec, FileTarget};
+use mesh_model::text::excerpt;
+
+use crate::command::refusal::Refusal;
 
 /// Maximum number of secrets per service. The same limit applies separately to configs.
 pub const REFERENCES_MAX: usize = 256;
@@ -16,9 +18,6 @@ const PATH_MAX: usize = 4095;
 const OWNER_MAX: usize = 32;
 /// Largest valid file mode, with all permission bits set.
 const MODE_MAX: u32 = 0o7777;
-/// Directory inside the container in which a secret is mounted if its target path is relative.
-pub const SECRETS_DIR: &str = "/run/secrets";
-
 /// Validates the secrets and configs that a container mounts. Fails if there are too many, if a target file is invalid,
 /// or if two target files have the same path.
 pub(super) fn check(spec: &ContainerSpec) -> Result<(), Refusal> {
@@ -28,29 +27,30 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), Refusal> {
             return Err(Refusal::invalid(field, reason));
         }
     }
-    let secrets = spec.secrets.iter().map(|it| (ObjectKind::Secret, &it.name, &it.file));
-    let configs = spec.configs.iter().map(|it| (ObjectKind::Config, &it.name, &it.file));
+    let secrets = spec
+        .secrets
+        .iter()
+        .map(|it| (ObjectKind::Secret, &it.name, &it.file));
+    let configs = spec
+        .configs
+        .iter()
+        .map(|it| (ObjectKind::Config, &it.name, &it.file));
     let mut taken: BTreeMap<String, &String> = BTreeMap::new();
     for (kind, name, file) in secrets.chain(configs) {
         check_file(kind, name, file)?;
-        let path = path_of(kind, file);
+        let path = content_path(kind, file);
         if let Some(first) = taken.insert(path, name) {
-            let (first, second) = (first.clone(), name.clone());
-            return Err(Refusal::TargetTaken { kind, first, second, target: file.path.clone() });
+            let first = first.clone();
+            let second = name.clone();
+            return Err(Refusal::TargetTaken {
+                kind,
+                first,
+                second,
+                target: file.path.clone(),
+            });
         }
     }
     Ok(())
-}
-
-/// Returns the normalised absolute path of a secret's or config's file inside the task.
-pub fn path_of(kind: ObjectKind, file: &FileTarget) -> String {
-    let root = if kind == ObjectKind::Secret { SECRETS_DIR } else { "" };
-    let whole = match file.path.strip_prefix('/') {
-        Some(rest) => rest.to_owned(),
-        None => format!("{root}/{}", file.path),
-    };
-    let parts = whole.split('/').filter(|part| !matches!(*part, "" | "."));
-    parts.flat_map(|part| ["/", part]).collect()
 }
 
 fn check_file(kind: ObjectKind, name: &str, file: &FileTarget) -> Result<(), Refusal> {
@@ -66,7 +66,10 @@ fn check_file(kind: ObjectKind, name: &str, file: &FileTarget) -> Result<(), Ref
     let named = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     for (owner, what) in [(&file.uid, "uid"), (&file.gid, "gid")] {
         if owner.is_empty() || owner.len() > OWNER_MAX || !owner.bytes().all(named) {
-            return refuse(format!("{what} {:?} is not a valid numeric ID or name", excerpt(owner)));
+            return refuse(format!(
+                "{what} {:?} is not a valid numeric ID or name",
+                excerpt(owner)
+            ));
         }
     }
     if file.mode > MODE_MAX {

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use mesh_encoding::encoded_len;
+use mesh_model::encryption::is_assigned_number;
+use mesh_model::object::NodeDescription;
+use mesh_model::spec::GenericAmount;
+use mesh_model::text::sanitize_text;
 
 use super::validate;
-use crate::encryption::is_assigned_number;
-use crate::object::NodeDescription;
-use crate::refusal::Refusal;
-use crate::spec::GenericAmount;
-use crate::text::sanitize_text;
+use crate::command::refusal::Refusal;
 
 /// Maximum number of routes stored per node. The same limit applies to the node's listening ports, and to the kinds of
 /// generic resources (such as GPUs) that it offers.
@@ -35,19 +35,37 @@ const PLATFORM_FIELD_MAX: usize = 64;
 /// Returns a warning that names the truncated lists, or `None` if no list was truncated.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<String> {
     let mut truncated = Vec::new();
-    let reported =
-        std::mem::take(&mut description.addresses).into_iter().filter(|it| !is_assigned_number(*it));
+    let reported = std::mem::take(&mut description.addresses)
+        .into_iter()
+        .filter(|it| !is_assigned_number(*it));
     for mut family in <[Vec<_>; 2]>::from(reported.partition(IpAddr::is_ipv4)) {
         if family.len() > ADDRESSES_MAX {
-            truncated.push(format!("{ADDRESSES_MAX} addresses at which to enforce mesh.allow"));
+            truncated.push(format!(
+                "{ADDRESSES_MAX} addresses at which to enforce mesh.allow"
+            ));
         }
         // Prefer public addresses, because most private addresses on a crowded host belong to local bridges.
         family.sort_by_key(|address| (matches!(address, IpAddr::V4(it) if it.is_private()), *address));
-        description.addresses.extend(family.into_iter().take(ADDRESSES_MAX));
+        description
+            .addresses
+            .extend(family.into_iter().take(ADDRESSES_MAX));
     }
-    let NodeDescription { hostname, os, arch, engine_version, engine, routes, listening, generic, .. } =
-        description;
-    *hostname = hostname.chars().take(HOSTNAME_MAX).map(hostname_character).collect();
+    let NodeDescription {
+        hostname,
+        os,
+        arch,
+        engine_version,
+        engine,
+        routes,
+        listening,
+        generic,
+        ..
+    } = description;
+    *hostname = hostname
+        .chars()
+        .take(HOSTNAME_MAX)
+        .map(hostname_character)
+        .collect();
     for word in [os, arch, engine_version] {
         sanitize_text(word, PLATFORM_FIELD_MAX);
     }
@@ -71,7 +89,10 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<
         generic.split_off(&first);
     }
     (!truncated.is_empty()).then(|| {
-        format!("the node reported more than {}; the excess entries are ignored", truncated.join(" and "))
+        format!(
+            "the node reported more than {}; the excess entries are ignored",
+            truncated.join(" and ")
+        )
     })
 }
 

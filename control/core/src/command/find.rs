@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::content::Content;
-use crate::id::{Id, NodeId, ServiceId};
-use crate::object::{Cluster, Node, Service};
-use crate::refusal::Refusal;
-use crate::store::{ContentKind, LookupError, ObjectKind, Store};
+use mesh_model::content::Content;
+use mesh_model::id::{Id, NodeId, ServiceId};
+use mesh_model::object::{Cluster, Node, ObjectKind, Service};
+
+use crate::command::refusal::Refusal;
+use crate::store::{ContentKind, LookupError, Store};
 
 /// Returns the cluster object. Fails if the cluster has not been initialised.
 pub(super) fn cluster(store: &Store) -> Result<&Arc<Cluster>, Refusal> {
@@ -26,5 +27,9 @@ pub(super) fn content<K: ContentKind>(store: &Store, id: Id<K>) -> Result<&Arc<C
 }
 
 pub(super) fn missing<K: Copy>(kind: ObjectKind, id: Id<K>) -> Refusal {
-    LookupError::NotFound { kind, text: id.to_string() }.into()
+    LookupError::NotFound {
+        kind,
+        text: id.to_string(),
+    }
+    .into()
 }

@@ -4,16 +4,16 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use mesh_model::id::{Entropy, NetworkId};
+use mesh_model::name::Name;
+use mesh_model::object::{Meta, Network, Node, ObjectKind, VNI_MIN, Vni};
+use mesh_model::spec::{ClusterSpec, IpRange, Labels, NetworkSpec};
+use mesh_model::time::Timestamp;
 
 use super::{find, validate};
-use crate::allocate::{self, check_excludes_node_addresses, present_nodes};
-use crate::id::{Entropy, NetworkId};
-use crate::name::Name;
-use crate::object::{Meta, Network, Node, VNI_MIN, Vni};
-use crate::refusal::Refusal;
-use crate::spec::{ClusterSpec, IpRange, Labels, NetworkSpec};
-use crate::store::{Expect, Key, LookupError, ObjectKind, Store, Transaction, Write};
-use crate::time::Timestamp;
+use crate::command::refusal::Refusal;
+use crate::leader::allocate::{self, check_excludes_node_addresses, present_nodes};
+use crate::store::{Expect, Key, LookupError, Store, Transaction, Write};
 
 /// Range of valid MTUs, in bytes. The minimum is the datagram size that every IPv4 host must accept (RFC 791). The
 /// maximum is the size of the largest IPv4 packet.
@@ -36,10 +36,15 @@ pub fn create_network(
     check(&spec)?;
     validate::declared(&spec.labels, cluster.version)?;
     if store.network_by_name(spec.name.as_str()).is_some() {
-        return Err(Refusal::NameTaken { kind: ObjectKind::Network, name: spec.name.to_string() });
+        return Err(Refusal::NameTaken {
+            kind: ObjectKind::Network,
+            name: spec.name.to_string(),
+        });
     }
     if let Some(present) = store.ingress_network().filter(|_| spec.ingress) {
-        return Err(Refusal::IngressPresent { name: present.spec.name.to_string() });
+        return Err(Refusal::IngressPresent {
+            name: present.spec.name.to_string(),
+        });
     }
     let subnet = if let Some(subnet) = spec.subnet {
         check_excludes_node_addresses(present_nodes(store), subnet)?
@@ -49,18 +54,30 @@ pub fn create_network(
     };
     let network = new_network(spec, subnet, allocate::next_vni(store)?, entropy)?;
     let id = network.id;
-    Ok((id, Transaction { at: now, writes: vec![Write::create(network.into())] }))
+    Ok((
+        id,
+        Transaction {
+            at: now,
+            writes: vec![Write::create(network.into())],
+        },
+    ))
 }
 
 /// Builds the transaction that sets whether standalone containers may join `network`. Containers that have already
 /// joined stay. Fails for the ingress network.
 pub fn set_attachable(network: &Network, attachable: bool, now: Timestamp) -> Result<Transaction, Refusal> {
     if network.spec.ingress {
-        return Err(Refusal::invalid("attachable", "the ingress network cannot be changed"));
+        return Err(Refusal::invalid(
+            "attachable",
+            "the ingress network cannot be changed",
+        ));
     }
     let mut network = network.clone();
     network.spec.attachable = attachable;
-    Ok(Transaction { at: now, writes: vec![Write::update(network.into())] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(network.into())],
+    })
 }
 
 /// Returns a warning for the user if the network's subnet overlaps a route of a node.
@@ -102,9 +119,18 @@ pub(super) fn check_gateway_subnet<'a>(
 /// Tasks that are shutting down may still have addresses in the network. The network is then only marked as removed.
 /// The leader deletes the network after the last of these tasks has ended (`leader/removed_networks.rs`).
 pub fn remove_network(store: &Store, id: NetworkId, now: Timestamp) -> Result<Transaction, Refusal> {
-    let missing = || LookupError::NotFound { kind: ObjectKind::Network, text: id.to_string() };
-    let network = store.network(id).filter(|network| network.is_visible()).ok_or_else(missing)?;
-    let in_use = |user| Refusal::NetworkInUse { network: network.spec.name.to_string(), user };
+    let missing = || LookupError::NotFound {
+        kind: ObjectKind::Network,
+        text: id.to_string(),
+    };
+    let network = store
+        .network(id)
+        .filter(|network| network.is_visible())
+        .ok_or_else(missing)?;
+    let in_use = |user| Refusal::NetworkInUse {
+        network: network.spec.name.to_string(),
+        user,
+    };
     if let Some(service) = store.network_services(id).next() {
         return Err(in_use(format!("service {}", service.spec.name)));
     }
@@ -114,11 +140,23 @@ pub fn remove_network(store: &Store, id: NetworkId, now: Timestamp) -> Result<Tr
         return Err(in_use(format!("task {}", task.name())));
     }
     let write = if is_empty {
-        Write::Delete { key: Key::Network(id), expect: Expect::Version(network.meta.version) }
+        Write::Delete {
+            key: Key::Network(id),
+            expect: Expect::Version(network.meta.version),
+        }
     } else {
-        Write::update(Network { is_removed: true, ..Network::clone(network) }.into())
+        Write::update(
+            Network {
+                is_removed: true,
+                ..Network::clone(network)
+            }
+            .into(),
+        )
     };
-    Ok(Transaction { at: now, writes: vec![write] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![write],
+    })
 }
 
 /// Builds the ingress network of a new cluster. Fails if the address pool has no free subnet.
@@ -150,7 +188,10 @@ fn new_network(
     vni: Vni,
     entropy: &mut dyn Entropy,
 ) -> Result<Network, Refusal> {
-    let first = subnet.hosts().next().ok_or_else(|| Refusal::invalid("subnet", "has no addresses"))?;
+    let first = subnet
+        .hosts()
+        .next()
+        .ok_or_else(|| Refusal::invalid("subnet", "has no addresses"))?;
     let gateway = spec.gateway.unwrap_or(first);
     Ok(Network {
         id: NetworkId::new(entropy),
@@ -170,17 +211,26 @@ fn check(spec: &NetworkSpec) -> Result<(), Refusal> {
     if let Some(IpRange { cidr }) = spec.ip_range
         && !spec.subnet.is_some_and(|subnet| subnet.contains(&cidr))
     {
-        return Err(Refusal::invalid("IP range", format!("{cidr} is not inside the network's --subnet")));
+        return Err(Refusal::invalid(
+            "IP range",
+            format!("{cidr} is not inside the network's --subnet"),
+        ));
     }
     if let Some(mtu) = spec.mtu.filter(|mtu| !MTU_RANGE.contains(mtu)) {
-        return Err(Refusal::invalid("mtu", format!("{mtu} is not between 576 and 65535")));
+        return Err(Refusal::invalid(
+            "mtu",
+            format!("{mtu} is not between 576 and 65535"),
+        ));
     }
     match (spec.subnet, spec.gateway) {
         (Some(subnet), gateway) => {
             check_subnet(&subnet)?;
             gateway.map_or(Ok(()), |gateway| check_gateway(&subnet, gateway))
         }
-        (None, Some(_)) => Err(Refusal::invalid("gateway", "a gateway requires an explicit subnet")),
+        (None, Some(_)) => Err(Refusal::invalid(
+            "gateway",
+            "a gateway requires an explicit subnet",
+        )),
         (None, None) => Ok(()),
     }
 }
@@ -206,8 +256,15 @@ fn check_subnet(subnet: &IpNet) -> Result<(), Refusal> {
     }
     // Reject a subnet that overlaps one of the dataplane's reserved ranges. 169.254.0.0/16 contains the DNS server's
     // address. DNS queries from tasks get their source addresses from 198.18.0.0/15.
-    let reserved = [IpNet::from_str("169.254.0.0/16"), IpNet::from_str("198.18.0.0/15")];
-    match reserved.iter().flatten().find(|range| allocate::overlap(range, subnet)) {
+    let reserved = [
+        IpNet::from_str("169.254.0.0/16"),
+        IpNet::from_str("198.18.0.0/15"),
+    ];
+    match reserved
+        .iter()
+        .flatten()
+        .find(|range| allocate::overlap(range, subnet))
+    {
         Some(range) => wrong(&format!("overlaps {range}, which is reserved for internal use")),
         None => Ok(()),
     }
@@ -218,6 +275,9 @@ fn check_gateway(subnet: &IpNet, gateway: IpAddr) -> Result<(), Refusal> {
     if inside {
         Ok(())
     } else {
-        Err(Refusal::invalid("gateway", format!("{gateway} is not a host address in {subnet}")))
+        Err(Refusal::invalid(
+            "gateway",
+            format!("{gateway} is not a host address in {subnet}"),
+        ))
     }
 }

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use mesh_model::encryption::is_assigned_number;
+use mesh_model::id::NodeId;
+use mesh_model::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
+use mesh_model::spec::{NodeSpec, Role};
+use mesh_model::time::Timestamp;
+use mesh_model::version::ClusterVersion;
+
 use super::description::{HOSTNAME_MAX, check_description, truncate_description};
 use super::{find, quorum, tunnel, validate};
-use crate::encryption::is_assigned_number;
-use crate::id::NodeId;
-use crate::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
-use crate::refusal::Refusal;
-use crate::spec::{NodeSpec, Role};
+use crate::command::refusal::Refusal;
+use crate::features::data::data_at_risk;
 use crate::store::{Expect, Key, Store, Transaction, Write};
-use crate::time::Timestamp;
-use crate::version::ClusterVersion;
 
 /// A node's request to join the cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -52,8 +54,11 @@ pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Tra
     node.status.nat_addr = nat_addr;
     admit(store, &mut node, source)?;
     disambiguate_hostname(store, &mut node);
-    let hold = crate::backups::restore::hold(store, &mut node);
-    Ok(Transaction { at: now, writes: [Write::create(node.into())].into_iter().chain(hold).collect() })
+    let hold = crate::features::backups::restore::hold(store, &mut node);
+    Ok(Transaction {
+        at: now,
+        writes: [Write::create(node.into())].into_iter().chain(hold).collect(),
+    })
 }
 
 /// Returns a node other than `id` that has this host name, ignoring case. Nodes that have left the cluster are skipped.
@@ -78,7 +83,11 @@ pub(super) fn disambiguate_hostname(store: &Store, node: &mut Node) {
     let hostname = &mut node.description.hostname;
     if other_node_with_hostname(store, node.id, hostname).is_some() {
         let id = node.id.to_string();
-        *hostname = format!("{}-{}", hostname.chars().take(HOSTNAME_MAX - 6).collect::<String>(), &id[..5]);
+        *hostname = format!(
+            "{}-{}",
+            hostname.chars().take(HOSTNAME_MAX - 6).collect::<String>(),
+            &id[..5]
+        );
     }
 }
 
@@ -100,7 +109,10 @@ pub fn rejoin_node(
     }
     let source = request.source;
     let mut rejoined = new_node(request, store.cluster_version())?;
-    rejoined.status.assigned_number = known.status.assigned_number.filter(|_| store.encryption().encrypts());
+    rejoined.status.assigned_number = known
+        .status
+        .assigned_number
+        .filter(|_| store.encryption().encrypts());
     admit(store, &mut rejoined, source)?;
     disambiguate_hostname(store, &mut rejoined);
     let mut node = Node::clone(known);
@@ -121,7 +133,7 @@ pub fn rejoin_node(
 /// Builds the transaction that updates a node's name, labels, availability and role.
 ///
 /// After a role change, the node joins or leaves the Raft group in a later step (see [`super::enter_raft`] and
-/// [`crate::roles`]). `reachable` contains the Raft IDs of the reachable managers, including the leader. Fails if
+/// [`crate::leader::roles`]). `reachable` contains the Raft IDs of the reachable managers, including the leader. Fails if
 /// `version` is stale, the spec is invalid, or a demotion would remove the last manager or lose the quorum.
 pub fn update_node(
     store: &Store,
@@ -143,7 +155,10 @@ pub fn update_node(
     }
     let mut node = Node::clone(known);
     node.spec = spec;
-    Ok(Transaction { at: now, writes: vec![Write::update(node.into())] })
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(node.into())],
+    })
 }
 
 /// Builds the transaction that removes a node. The leader then replaces the node's tasks and removes the node from
@@ -165,11 +180,17 @@ pub fn remove_node(
     if !node.status.state.is_down_or_left() && !force {
         return Err(Refusal::NodeNotDown { node: id });
     }
-    if !force && let volumes @ [_, ..] = &store.volumes_at_risk(id)[..] {
-        return Err(Refusal::VolumesAtRisk { node: store.hostname(id), volumes: volumes.to_vec() });
+    if !force && let volumes @ [_, ..] = &data_at_risk(store, id)[..] {
+        return Err(Refusal::VolumesAtRisk {
+            node: store.hostname(id),
+            volumes: volumes.to_vec(),
+        });
     }
     quorum::check_manager_removal(store, node, reachable)?;
-    let writes = vec![Write::Delete { key: Key::Node(id), expect: Expect::Version(node.meta.version) }];
+    let writes = vec![Write::Delete {
+        key: Key::Node(id),
+        expect: Expect::Version(node.meta.version),
+    }];
     Ok(Transaction { at: now, writes })
 }
 
@@ -204,7 +225,14 @@ pub fn record_certificate(
     now: Timestamp,
 ) -> Result<Transaction, Refusal> {
     let known = find::node(store, id)?;
-    Ok(changed(known, Node { issuer, ..Node::clone(known) }, now))
+    Ok(changed(
+        known,
+        Node {
+            issuer,
+            ..Node::clone(known)
+        },
+        now,
+    ))
 }
 
 /// Checks the addresses and keys of a joining node, and assigns it a number if it needs one. Fails if the node needs a
@@ -237,13 +265,18 @@ fn admit(store: &Store, node: &mut Node, source: Option<IpAddr>) -> Result<(), R
 }
 
 fn other_live_nodes(store: &Store, id: NodeId) -> impl Iterator<Item = &Arc<Node>> {
-    store.nodes().filter(move |node| node.id != id && !node.status.state.is_down_or_left())
+    store
+        .nodes()
+        .filter(move |node| node.id != id && !node.status.state.is_down_or_left())
 }
 
 fn taken(what: &'static str, address: IpAddr, owner: &Node) -> Refusal {
     Refusal::invalid(
         what,
-        format!("{address} is the address of node {}; each node needs its own address", owner.id),
+        format!(
+            "{address} is the address of node {}; each node needs its own address",
+            owner.id
+        ),
     )
 }
 
@@ -262,7 +295,9 @@ pub(crate) fn check_data_path_as_number(
         //
         // Ignore the label if this node already has the address. Otherwise, a malicious node could lock this node out
         // by adding the address to its own label.
-        let is_new = store.node(id).is_none_or(|known| known.status.data_path_addr != data_path_addr);
+        let is_new = store
+            .node(id)
+            .is_none_or(|known| known.status.data_path_addr != data_path_addr);
         let is_claimed =
             other.status.data_path_addr == data_path_addr || published_on.contains(&data_path_addr);
         if other.status.number() == data_path_addr || (is_new && is_claimed) {
@@ -291,7 +326,10 @@ pub(crate) fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Resu
     if is_specific(addr) {
         Ok(())
     } else {
-        Err(Refusal::invalid("advertise address", format!("{addr} is not a unicast address")))
+        Err(Refusal::invalid(
+            "advertise address",
+            format!("{addr} is not a unicast address"),
+        ))
     }
 }
 
@@ -299,15 +337,33 @@ pub(crate) fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Resu
 /// `known`.
 pub(super) fn changed(known: &Node, node: Node, now: Timestamp) -> Transaction {
     let change = Some(node).filter(|node| node != known);
-    Transaction { at: now, writes: change.map(|node| Write::update(node.into())).into_iter().collect() }
+    Transaction {
+        at: now,
+        writes: change
+            .map(|node| Write::update(node.into()))
+            .into_iter()
+            .collect(),
+    }
 }
 
 fn empty_transaction(now: Timestamp) -> Transaction {
-    Transaction { at: now, writes: Vec::new() }
+    Transaction {
+        at: now,
+        writes: Vec::new(),
+    }
 }
 
 pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
-    let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer, source: _ } = request;
+    let JoinNode {
+        id,
+        spec,
+        mut description,
+        addr,
+        data_path_addr,
+        manager,
+        issuer,
+        source: _,
+    } = request;
     validate::node(&spec, version)?;
     // The leader stores a node's volumes and interface addresses only when a session reports them.
     description.volumes = None;
@@ -327,8 +383,16 @@ pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Nod
         is_data_path_unproven: true,
         assigned_number: None,
         nat_addr: None,
-        silence: crate::object::Silence::default(),
+        silence: mesh_model::object::Silence::default(),
         awaits_adoption: false,
     };
-    Ok(Node { id, meta: Meta::default(), spec, description, status, manager, issuer })
+    Ok(Node {
+        id,
+        meta: Meta::default(),
+        spec,
+        description,
+        status,
+        manager,
+        issuer,
+    })
 }

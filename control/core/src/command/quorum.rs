@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::id::NodeId;
-use crate::object::Node;
-use crate::refusal::Refusal;
-use crate::spec::Role;
+use mesh_model::id::NodeId;
+use mesh_model::object::Node;
+use mesh_model::spec::Role;
+
+use crate::command::refusal::Refusal;
 use crate::store::Store;
 
 /// Fails if `node` is the last manager, or if demoting it would leave the other managers without a quorum.
@@ -30,7 +31,11 @@ pub(super) fn check_manager_removal(
         return Ok(());
     }
     let remaining_managers = remaining_managers(store, node.id);
-    if has_quorum(&remaining_managers, reachable) { Ok(()) } else { Err(Refusal::QuorumLoss) }
+    if has_quorum(&remaining_managers, reachable) {
+        Ok(())
+    } else {
+        Err(Refusal::QuorumLoss)
+    }
 }
 
 /// Returns whether a majority of `voters` is reachable.
@@ -40,7 +45,9 @@ pub(crate) fn has_quorum(voters: &BTreeSet<u64>, reachable: &BTreeSet<u64>) -> b
 
 /// Returns the Raft IDs of the managers. Omits the node whose ID is `without`, and any manager that is being demoted.
 fn remaining_managers(store: &Store, without: NodeId) -> BTreeSet<u64> {
-    let others = store.nodes().filter(|node| node.id != without && node.spec.role == Role::Manager);
+    let others = store
+        .nodes()
+        .filter(|node| node.id != without && node.spec.role == Role::Manager);
     others.filter_map(|node| raft_id(node)).collect()
 }
 

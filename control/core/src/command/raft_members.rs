@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use mesh_model::id::NodeId;
+use mesh_model::object::{ManagerStatus, Node};
+use mesh_model::spec::Role;
+use mesh_model::time::Timestamp;
+
 use super::find;
 use super::node::changed;
 use super::quorum::raft_id;
-use crate::id::NodeId;
-use crate::object::{ManagerStatus, Node};
-use crate::refusal::Refusal;
-use crate::spec::Role;
+use crate::command::refusal::Refusal;
 use crate::store::{Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// Builds the transaction that records that a node has joined the Raft group.
 ///
@@ -30,15 +31,32 @@ pub fn enter_raft(
     }
     let has_raft_id = |node: &&Arc<Node>| node.id != id && raft_id(node) == Some(status.raft_id);
     if let Some(owner) = store.nodes().find(has_raft_id) {
-        return Err(Refusal::RaftIdTaken { raft_id: status.raft_id, owner: owner.id });
+        return Err(Refusal::RaftIdTaken {
+            raft_id: status.raft_id,
+            owner: owner.id,
+        });
     }
-    Ok(changed(known, Node { manager: Some(status), ..Node::clone(known) }, now))
+    Ok(changed(
+        known,
+        Node {
+            manager: Some(status),
+            ..Node::clone(known)
+        },
+        now,
+    ))
 }
 
 /// Builds the transaction that records that a node has left the Raft group. Fails if the node does not exist.
 pub fn leave_raft(store: &Store, id: NodeId, now: Timestamp) -> Result<Transaction, Refusal> {
     let known = find::node(store, id)?;
-    Ok(changed(known, Node { manager: None, ..Node::clone(known) }, now))
+    Ok(changed(
+        known,
+        Node {
+            manager: None,
+            ..Node::clone(known)
+        },
+        now,
+    ))
 }
 
 /// Builds the transaction that makes `survivor` the only manager and demotes all others to workers.
@@ -60,8 +78,14 @@ pub fn force_new_cluster(
     };
     // Write the demoted nodes before the remaining manager, `survivor`. That manager may reuse the Raft ID of a demoted
     // node, and the store rejects duplicate Raft IDs.
-    let (promoted, demoted): (Vec<_>, Vec<_>) =
-        store.nodes().filter_map(updated).partition(|node| node.id == survivor);
-    let writes = demoted.into_iter().chain(promoted).map(|node| Write::update(node.into())).collect();
+    let (promoted, demoted): (Vec<_>, Vec<_>) = store
+        .nodes()
+        .filter_map(updated)
+        .partition(|node| node.id == survivor);
+    let writes = demoted
+        .into_iter()
+        .chain(promoted)
+        .map(|node| Write::update(node.into()))
+        .collect();
     Ok(Transaction { at: now, writes })
 }

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use mesh_model::id::ServiceId;
+use mesh_model::object::{Rebalance, Service};
+use mesh_model::spec::ServiceMode;
+use mesh_model::time::Timestamp;
+
 use super::find;
-use crate::id::ServiceId;
-use crate::object::{Rebalance, Service};
-use crate::refusal::Refusal;
-use crate::spec::ServiceMode;
+use crate::command::refusal::Refusal;
 use crate::store::{Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// Builds the transaction that starts rebalancing a service, or changes the parallelism of a rebalance in progress.
 ///
@@ -25,24 +26,46 @@ pub fn rebalance_service(
 ) -> Result<Transaction, Refusal> {
     let service = find::service(store, id)?;
     if !matches!(service.spec.mode, ServiceMode::Replicated { .. }) {
-        return Err(Refusal::invalid("mode", "rebalance can only be used with replicated mode"));
+        return Err(Refusal::invalid(
+            "mode",
+            "rebalance can only be used with replicated mode",
+        ));
     }
     if service.spec.is_pinned_by_volumes(&service.spec.task) {
-        return Err(Refusal::PinnedByVolumes { service: service.spec.name.to_string() });
+        return Err(Refusal::PinnedByVolumes {
+            service: service.spec.name.to_string(),
+        });
     }
     if service.spec.labels.parsed().at_most_once {
         let reason =
             "a rebalance would start each new task before the old one stops; use `service update --force`";
-        return Err(Refusal::invalid(format!("label {}", crate::label::AT_MOST_ONCE), reason));
+        return Err(Refusal::invalid(
+            format!("label {}", mesh_model::label::AT_MOST_ONCE),
+            reason,
+        ));
     }
     if parallelism == 0 {
         return Err(Refusal::invalid("parallelism", "must be at least 1"));
     }
-    let fresh = Rebalance { parallelism, started_at: now, moving: BTreeSet::new(), moved: 0 };
+    let fresh = Rebalance {
+        parallelism,
+        started_at: now,
+        moving: BTreeSet::new(),
+        moved: 0,
+    };
     let rebalance = match &service.rebalance {
-        Some(mark) => Rebalance { parallelism, ..mark.clone() },
+        Some(mark) => Rebalance {
+            parallelism,
+            ..mark.clone()
+        },
         None => fresh,
     };
-    let service = Service { rebalance: Some(rebalance), ..Service::clone(service) };
-    Ok(Transaction { at: now, writes: vec![Write::update(service.into())] })
+    let service = Service {
+        rebalance: Some(rebalance),
+        ..Service::clone(service)
+    };
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(service.into())],
+    })
 }

@@ -6,14 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::id::NodeId;
+use mesh_model::object::{Cluster, Node, NodeState, Silence, VNI_MAX, Volume, VolumeSet};
+use mesh_model::spec::Role;
+use mesh_model::time::Timestamp;
+
 use super::node::{JoinNode, disambiguate_hostname, new_node};
 use super::{find, tunnel};
-use crate::id::NodeId;
-use crate::object::{Cluster, Node, NodeState, Silence, VNI_MAX, Volume, VolumeSet};
-use crate::refusal::Refusal;
-use crate::spec::Role;
+use crate::command::refusal::Refusal;
+use crate::leader::orchestrate::timetable::with_restored_schedule;
 use crate::store::{Expect, Key, Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// Number of Raft log indexes that a restored cluster skips. Object and assignment versions are log indexes, so the gap
 /// keeps new versions above any that were used after the backup was taken.
@@ -55,7 +57,10 @@ pub fn restore_cluster(
     let others = backup.nodes().filter(|node| node.id != manager.id);
     let write = |node: &Arc<Node>| {
         if removed.contains(&node.id) {
-            return Write::Delete { key: Key::Node(node.id), expect: Expect::Version(node.meta.version) };
+            return Write::Delete {
+                key: Key::Node(node.id),
+                expect: Expect::Version(node.meta.version),
+            };
         }
         let mut node = restored_node(node, &manager, cluster.spec.replace_after, now);
         distrust_report(&mut node);
@@ -63,7 +68,9 @@ pub fn restore_cluster(
         Write::update(node.into())
     };
     let mut writes: Vec<_> = cancel_volume_work(backup).chain(others.map(write)).collect();
-    let jobs = backup.services().filter_map(|service| service.with_restored_schedule(backup, now));
+    let jobs = backup
+        .services()
+        .filter_map(|service| with_restored_schedule(service, backup, now));
     writes.extend(jobs.map(|job| Write::update(job.into())));
     writes.push(Write::update(cluster.into()));
     writes.push(match backup.node(manager.id) {
@@ -89,10 +96,25 @@ fn distrust_report(node: &mut Node) {
 fn cancel_volume_work(backup: &Store) -> impl Iterator<Item = Write> {
     let has_cluster_scope =
         |set: &VolumeSet| set.names.iter().any(|name| backup.cluster_volume(name).is_some());
-    let moving = backup.volume_sets().filter(move |set| set.transfer.is_some() && has_cluster_scope(set));
-    let sets = moving.map(|set| VolumeSet { transfer: None, ..VolumeSet::clone(set) }.into());
+    let moving = backup
+        .volume_sets()
+        .filter(move |set| set.transfer.is_some() && has_cluster_scope(set));
+    let sets = moving.map(|set| {
+        VolumeSet {
+            transfer: None,
+            ..VolumeSet::clone(set)
+        }
+        .into()
+    });
     let pending = backup.volumes().filter(|volume| volume.pending.is_some());
-    let volumes = pending.map(|it| Volume { pending: None, error: None, ..Volume::clone(it) }.into());
+    let volumes = pending.map(|it| {
+        Volume {
+            pending: None,
+            error: None,
+            ..Volume::clone(it)
+        }
+        .into()
+    });
     sets.chain(volumes).map(Write::update)
 }
 
@@ -108,9 +130,17 @@ fn restored_node(node: &Node, manager: &Node, replace_after: Duration, now: Time
         return node;
     }
     let (state, message, delay) = if was_manager || has_lost_address {
-        (NodeState::Down, "the node was lost before the cluster was restored", replace_after)
+        (
+            NodeState::Down,
+            "the node was lost before the cluster was restored",
+            replace_after,
+        )
     } else {
-        (NodeState::Unknown, "waiting for the node to connect to the restored cluster", RESTORE_GRACE)
+        (
+            NodeState::Unknown,
+            "waiting for the node to connect to the restored cluster",
+            RESTORE_GRACE,
+        )
     };
     (node.status.state, node.status.replace_at) = (state, Some(now + delay));
     message.clone_into(&mut node.status.message);

@@ -1,15 +1,16 @@
 //! Rotation of the cluster's root CA certificate.
 //!
 //! The new root signs certificates immediately. Both roots stay trusted until every node has renewed its certificate.
-//! `control/cluster/manager/src/root_rotation.rs` drives the steps.
+//! `control/cluster/manager/src/jobs/root_rotation.rs` drives the steps.
+
+use mesh_model::id::NodeId;
+use mesh_model::object::{Cluster, NodeState};
+use mesh_model::secret::SecretString;
+use mesh_model::time::Timestamp;
 
 use super::find;
-use crate::id::NodeId;
-use crate::object::{Cluster, NodeState};
-use crate::refusal::Refusal;
-use crate::secret::SecretString;
+use crate::command::refusal::Refusal;
 use crate::store::{Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// The root CA that replaces the current one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,9 +47,18 @@ pub fn root_stage(store: &Store) -> Result<RootStage, Refusal> {
     if !is_rotating(cluster) {
         return Ok(RootStage::Steady);
     }
-    let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
-    let waiting: Vec<_> = members.filter(|node| node.issuer != cluster.signer).map(|node| node.id).collect();
-    Ok(if waiting.is_empty() { RootStage::Renewed } else { RootStage::Waiting(waiting) })
+    let members = store
+        .nodes()
+        .filter(|node| node.status.state != NodeState::Disconnected);
+    let waiting: Vec<_> = members
+        .filter(|node| node.issuer != cluster.signer)
+        .map(|node| node.id)
+        .collect();
+    Ok(if waiting.is_empty() {
+        RootStage::Renewed
+    } else {
+        RootStage::Waiting(waiting)
+    })
 }
 
 /// Builds the transaction that makes `root` the signing CA and replaces both join tokens. Fails if a rotation is in
@@ -61,10 +71,25 @@ pub fn begin_root_rotation(store: &Store, root: NewRoot, now: Timestamp) -> Resu
     if root.signer == cluster.signer {
         return Err(Refusal::RootUnchanged);
     }
-    let NewRoot { trust, signer, signing_key, worker_token, manager_token } = root;
-    let cluster =
-        Cluster { trust, signer, signing_key, worker_token, manager_token, ..Cluster::clone(cluster) };
-    Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
+    let NewRoot {
+        trust,
+        signer,
+        signing_key,
+        worker_token,
+        manager_token,
+    } = root;
+    let cluster = Cluster {
+        trust,
+        signer,
+        signing_key,
+        worker_token,
+        manager_token,
+        ..Cluster::clone(cluster)
+    };
+    Ok(Transaction {
+        at: now,
+        writes: vec![Write::update(cluster.into())],
+    })
 }
 
 /// Builds the transaction that ends a rotation by replacing the trust bundle with `trust`, the PEM-encoded new root.
@@ -73,11 +98,20 @@ pub fn begin_root_rotation(store: &Store, root: NewRoot, now: Timestamp) -> Resu
 /// root.
 pub fn finish_root_rotation(store: &Store, trust: String, now: Timestamp) -> Result<Transaction, Refusal> {
     match root_stage(store)? {
-        RootStage::Steady => Ok(Transaction { at: now, writes: Vec::new() }),
+        RootStage::Steady => Ok(Transaction {
+            at: now,
+            writes: Vec::new(),
+        }),
         RootStage::Waiting(nodes) => Err(Refusal::RootNeeded { nodes }),
         RootStage::Renewed => {
-            let cluster = Cluster { trust, ..Cluster::clone(find::cluster(store)?) };
-            Ok(Transaction { at: now, writes: vec![Write::update(cluster.into())] })
+            let cluster = Cluster {
+                trust,
+                ..Cluster::clone(find::cluster(store)?)
+            };
+            Ok(Transaction {
+                at: now,
+                writes: vec![Write::update(cluster.into())],
+            })
         }
     }
 }

@@ -5,16 +5,23 @@
 
 use std::collections::BTreeMap;
 
-use super::{find, validate, volume_scope};
-use crate::id::{Entropy, ServiceId};
-use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint};
-use crate::orchestrate::{cron, spec_change, timetable};
-use crate::port::{Port, Protocol};
-use crate::refusal::Refusal;
-use crate::spec::ServiceSpec;
-use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
-use crate::time::Timestamp;
-use crate::{access, allocate, label, policy};
+use mesh_model::id::{Entropy, ServiceId};
+use mesh_model::label;
+use mesh_model::object::{JobStatus, Meta, ObjectKind, Release, Service, ServiceEndpoint};
+use mesh_model::port::{Port, Protocol};
+use mesh_model::spec::ServiceSpec;
+use mesh_model::time::Timestamp;
+
+use super::{find, validate};
+use crate::command::refusal::Refusal;
+use crate::features::data::directory::remember_pins;
+use crate::features::data::scope;
+use crate::features::{access, policy};
+use crate::leader::allocate;
+use crate::leader::orchestrate::timetable::{self, adopt_schedule};
+use crate::leader::orchestrate::{cron, spec_change};
+use crate::status::obstacle::with_new_attempts;
+use crate::store::{Expect, Key, Store, Transaction, Write};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -32,14 +39,20 @@ pub fn create_service(
     validate::service(&mut spec, None, store.cluster_version())?;
     check_labels(store, &spec)?;
     if store.service_by_name(spec.name.as_str()).is_some() {
-        return Err(Refusal::NameTaken { kind: ObjectKind::Service, name: spec.name.to_string() });
+        return Err(Refusal::NameTaken {
+            kind: ObjectKind::Service,
+            name: spec.name.to_string(),
+        });
     }
     spec_change::check_references(store, &spec.task)?;
     let id = ServiceId::new(entropy);
     let endpoint = allocate::service_endpoint(store, id, &spec, &ServiceEndpoint::default())?;
     let waits = !spec.labels.parsed().depends_on.is_empty();
     let awaits_since = waits.then(|| store.index());
-    let job = spec.mode.is_job().then_some(JobStatus { iteration: 0, last_execution: now });
+    let job = spec.mode.is_job().then_some(JobStatus {
+        iteration: 0,
+        last_execution: now,
+    });
     let mut service = Service {
         id,
         meta: Meta::default(),
@@ -51,11 +64,15 @@ pub fn create_service(
         job,
         rebalance: None,
         directory_pins: BTreeMap::new(),
-        release: Release { awaits_since, ..Release::default() },
+        release: Release {
+            awaits_since,
+            ..Release::default()
+        },
         schedule: None,
+        kept_volumes: None,
     };
-    service.adopt_schedule(store, None, now);
-    let mut writes = volume_scope::declare(store, &service)?;
+    adopt_schedule(&mut service, store, None, now);
+    let mut writes = scope::declare(store, &service)?;
     writes.insert(0, Write::create(service.into()));
     Ok((id, Transaction { at: now, writes }))
 }
@@ -97,7 +114,8 @@ pub fn update_service(
 /// Removes [`label::CONFIRM_OPENING`] from `spec`, and returns its value.
 pub(super) fn take_confirmation(spec: &mut ServiceSpec) -> Option<u64> {
     let version = spec.labels.parsed().confirmed_version?;
-    spec.labels.edit(|labels| drop(labels.remove(label::CONFIRM_OPENING)));
+    spec.labels
+        .edit(|labels| drop(labels.remove(label::CONFIRM_OPENING)));
     Some(version)
 }
 
@@ -107,9 +125,15 @@ pub(super) fn refuse_openings(
     new: &[&ServiceSpec],
     version: Option<u64>,
 ) -> Result<(), Refusal> {
-    let openings: Vec<_> =
-        access::openings(old, new, policy::default_mode(store)).iter().map(ToString::to_string).collect();
-    if openings.is_empty() { Ok(()) } else { Err(Refusal::Opens { openings, version }) }
+    let openings: Vec<_> = access::openings(old, new, policy::default_mode(store))
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    if openings.is_empty() {
+        Ok(())
+    } else {
+        Err(Refusal::Opens { openings, version })
+    }
 }
 
 /// Checks that `spec` is valid, and can replace the spec of `old`.
@@ -133,8 +157,12 @@ pub(super) fn replace_spec(
 ) -> Result<Transaction, Refusal> {
     check_replacement(store, old, &mut spec)?;
     let service = spec_change::updated(store, old, spec, now)?;
-    let mut writes = volume_scope::declare(store, &service)?;
-    writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
+    let mut writes = scope::declare(store, &service)?;
+    writes.extend(
+        with_new_attempts(store, &service)
+            .into_iter()
+            .map(|task| Write::update(task.into())),
+    );
     writes.insert(0, Write::update(service.into()));
     Ok(Transaction { at: now, writes })
 }
@@ -162,7 +190,7 @@ pub(super) fn restore_previous(store: &Store, old: &Service, now: Timestamp) -> 
         previous_spec: Some(Box::new(old.spec.clone())),
         ..spec_change::rolled_back(store, old, None, now)?
     };
-    let mut writes = volume_scope::declare(store, &service)?;
+    let mut writes = scope::declare(store, &service)?;
     writes.insert(0, Write::update(service.into()));
     Ok(Transaction { at: now, writes })
 }
@@ -180,19 +208,45 @@ pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatu
         None => "it is not a job; use `meshctl service update --force` to restart its tasks",
         _ if timetable::is_suspended(&old.spec) => "it is scaled to 0; use `meshctl service scale` first",
         _ if is_busy => "its previous run has not ended; see `meshctl service ps`",
-        Some(job) => return Ok((job, Transaction { at: now, writes: vec![Write::update(service.into())] })),
+        Some(job) => {
+            return Ok((
+                job,
+                Transaction {
+                    at: now,
+                    writes: vec![Write::update(service.into())],
+                },
+            ));
+        }
     };
-    Err(Refusal::CannotRun { service: old.spec.name.to_string(), reason })
+    Err(Refusal::CannotRun {
+        service: old.spec.name.to_string(),
+        reason,
+    })
 }
 
 /// Builds the transaction that removes a service. The leader then stops and deletes its tasks. Fails if the service
 /// does not exist. A stack's revisions end with its last service.
 pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Transaction, Refusal> {
-    let stack = find::service(store, id)?.spec.stack().filter(|it| store.stack_services(it).nth(1).is_none());
-    let revisions = stack.into_iter().flat_map(|it| store.revisions(it)).map(|it| Key::Revision(it.key()));
-    let writes =
-        [Key::Service(id)].into_iter().chain(revisions).map(|key| Write::Delete { key, expect: Expect::Any });
-    Ok(Transaction { at: now, writes: writes.collect() })
+    let service = find::service(store, id)?;
+    let stack = service
+        .spec
+        .stack()
+        .filter(|it| store.stack_services(it).nth(1).is_none());
+    let revisions = stack
+        .into_iter()
+        .flat_map(|it| store.revisions(it))
+        .map(|it| Key::Revision(it.key()));
+    let writes = [Key::Service(id)]
+        .into_iter()
+        .chain(revisions)
+        .map(|key| Write::Delete {
+            key,
+            expect: Expect::Any,
+        });
+    Ok(Transaction {
+        at: now,
+        writes: writes.chain(remember_pins(store, service)).collect(),
+    })
 }
 
 /// Checks the labels for network policy, loopback ports and dependencies against the rest of the spec and the other
@@ -214,7 +268,10 @@ fn check_labels(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
         }
     }
     match find_cycle(store, spec) {
-        Some(cycle) => Err(invalid(label::DEPENDS_ON, format!("dependency cycle: {}", cycle.join(" -> ")))),
+        Some(cycle) => Err(invalid(
+            label::DEPENDS_ON,
+            format!("dependency cycle: {}", cycle.join(" -> ")),
+        )),
         None => Ok(()),
     }
 }
@@ -230,8 +287,11 @@ fn find_cycle(store: &Store, spec: &ServiceSpec) -> Option<Vec<String>> {
             if service == spec.name.as_str() {
                 let ancestors =
                     std::iter::successors(Some(current.name.as_str()), |name| parents.get(*name).copied());
-                let mut cycle: Vec<_> =
-                    [service.as_str()].into_iter().chain(ancestors).map(str::to_owned).collect();
+                let mut cycle: Vec<_> = [service.as_str()]
+                    .into_iter()
+                    .chain(ancestors)
+                    .map(str::to_owned)
+                    .collect();
                 cycle.reverse();
                 return Some(cycle);
             }

@@ -3,6 +3,7 @@
 //! A [`Deployment`] runs the commands for single objects on a copy of the store, and collects their writes. The checks
 //! that concern several objects then compare that copy with the original.
 
+mod capacity;
 mod content;
 pub mod deployer;
 mod history;
@@ -14,14 +15,16 @@ use std::collections::BTreeSet;
 pub use self::content::ContentVersion;
 pub use self::history::REVISIONS_MAX;
 pub use self::services::Effect;
+use mesh_model::id::{ConfigKind, Entropy, SecretKind};
+use mesh_model::label::STACK;
+use mesh_model::name::Name;
+use mesh_model::object::{Member, ObjectKind, Revision};
+use mesh_model::time::Timestamp;
+
 use super::service::{refuse_openings, take_confirmation};
-use crate::id::{ConfigKind, Entropy, SecretKind};
-use crate::label::STACK;
-use crate::name::Name;
-use crate::object::{Member, Revision};
-use crate::refusal::Refusal;
-use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
-use crate::time::Timestamp;
+use crate::command::refusal::Refusal;
+use crate::features::data::ReplicaVolume;
+use crate::store::{Expect, Key, Store, Transaction, Write};
 
 /// The settings of a deployment or rollback.
 #[derive(Debug, Clone, Default)]
@@ -47,12 +50,18 @@ pub struct Problem {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        Self { service: None, refusal: Box::new(refusal) }
+        Self {
+            service: None,
+            refusal: Box::new(refusal),
+        }
     }
 }
 
 fn of_service(name: &Name) -> impl Fn(Refusal) -> Problem + use<'_> {
-    |refusal| Problem { service: Some(name.clone()), ..refusal.into() }
+    |refusal| Problem {
+        service: Some(name.clone()),
+        ..refusal.into()
+    }
 }
 
 /// The result of a deployment, which takes effect when `transaction` is committed.
@@ -70,6 +79,8 @@ pub struct Plan {
     /// The pruned services, and the secrets and configs that no revision needs any more.
     pub removed: Vec<(ObjectKind, String)>,
     pub warnings: Vec<String>,
+    /// The new volumes that replicas share. The caller of a deployment must [check](ReplicaVolume::check) them.
+    pub replica_volumes: Vec<ReplicaVolume>,
 }
 
 /// A change of a stack that is being built.
@@ -86,8 +97,15 @@ pub struct Deployment<'a> {
 
 impl<'a> Deployment<'a> {
     pub fn new(store: &'a Store, options: &'a Options, now: Timestamp, entropy: &'a mut dyn Entropy) -> Self {
-        let transaction = Transaction { at: now, writes: Vec::new() };
-        let plan = Plan { store: store.clone(), transaction, ..Plan::default() };
+        let transaction = Transaction {
+            at: now,
+            writes: Vec::new(),
+        };
+        let plan = Plan {
+            store: store.clone(),
+            transaction,
+            ..Plan::default()
+        };
         Self {
             before: store,
             options,
@@ -122,19 +140,27 @@ impl<'a> Deployment<'a> {
     }
 
     fn write(&mut self, write: Write) -> Result<(), Refusal> {
-        self.add(Transaction { at: self.now, writes: vec![write] })
+        self.add(Transaction {
+            at: self.now,
+            writes: vec![write],
+        })
     }
 
     /// Gives the stack the services `members`, each listed after its dependencies. `commit` is their git commit.
     ///
     /// Fails if a service is invalid or belongs to another stack, or would write to the data of a service that the files
-    /// no longer have. Also fails if the change needs a confirmation or a role that the [`Options`] lack.
+    /// no longer have. Also fails if a network is too small for its services, or if the change needs a confirmation or a
+    /// role that the [`Options`] lack.
     pub fn deploy(self, mut members: Vec<Member>, commit: String) -> Result<Plan, Problem> {
         for Member { spec, .. } in &mut members {
             spec.labels.insert(STACK.to_owned(), self.options.stack.clone());
             take_confirmation(spec);
         }
-        self.finish(Revision { commit, members, ..Revision::default() })
+        self.finish(Revision {
+            commit,
+            members,
+            ..Revision::default()
+        })
     }
 
     fn finish(mut self, mut revision: Revision) -> Result<Plan, Problem> {
@@ -147,19 +173,27 @@ impl<'a> Deployment<'a> {
         self.lift_constraints(&revision)?;
         for (at, member) in revision.members.iter().enumerate() {
             let name = &member.spec.name;
-            self.release_claims(&member.spec, &revision.members[at + 1..]).map_err(of_service(name))?;
-            let effect = self.put_service(member, revision.restores.is_some()).map_err(of_service(name))?;
+            self.release_claims(&member.spec, &revision.members[at + 1..])
+                .map_err(of_service(name))?;
+            self.share_with_replicas(member).map_err(of_service(name))?;
+            let effect = self
+                .put_service(member, revision.restores.is_some())
+                .map_err(of_service(name))?;
             self.plan.services.push((name.clone(), effect));
         }
         if self.options.is_deployer {
             deployer::check(&self)?;
         }
+        capacity::check(self.before, self.store())?;
         if !self.options.confirms_opening {
             let [old, new] = [self.before, self.store()]
                 .map(|store| store.stack_services(stack).map(|it| &it.spec).collect::<Vec<_>>());
             refuse_openings(self.before, &old, &new, None)?;
         }
-        revision.members.iter_mut().for_each(|member| member.spec.task.force_update = 0);
+        revision
+            .members
+            .iter_mut()
+            .for_each(|member| member.spec.task.force_update = 0);
         self.plan.restores = revision.restores;
         let forgotten = self.record(revision)?;
         self.remove_obsolete::<SecretKind>(&forgotten)?;

@@ -19,17 +19,18 @@ mod update;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::*;
-use crate::id::{NetworkId, NodeId, ServiceId};
-use crate::object::{ManagerStatus, Node, NodeState, VNI_MIN};
-use crate::port::{Port, Protocol, PublishMode, PublishedPort};
-use crate::spec::{
+use mesh_model::id::{NetworkId, NodeId, ServiceId};
+use mesh_model::object::{ManagerStatus, Node, NodeState, VNI_MIN};
+use mesh_model::port::{Port, Protocol, PublishMode, PublishedPort};
+use mesh_model::spec::{
     Availability, ClusterSpec, EndpointMode, NetworkAttachment, NetworkSpec, NodeSpec, Role, ServiceMode,
     ServiceSpec,
 };
+use mesh_model::time::Timestamp;
+
+use super::*;
 use crate::store::{Store, Transaction};
 use crate::testing::{Seeded, init_request, join_request, network_spec, scale_service, service_spec};
-use crate::time::Timestamp;
 
 const AT: Timestamp = Timestamp(5);
 
@@ -44,7 +45,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let mut fixture = Self { store: Store::default(), entropy: Seeded(3) };
+        let mut fixture = Self {
+            store: Store::default(),
+            entropy: Seeded(3),
+        };
         let begin = init_cluster(&fixture.store, init_request(), AT, &mut fixture.entropy).unwrap();
         fixture.apply(&begin);
         fixture
@@ -92,7 +96,12 @@ impl Fixture {
 }
 
 fn port(published: u16, mode: PublishMode, protocol: Protocol) -> PublishedPort {
-    PublishedPort { published: Port::new(published), target: Port::new(80).unwrap(), protocol, mode }
+    PublishedPort {
+        published: Port::new(published),
+        target: Port::new(80).unwrap(),
+        protocol,
+        mode,
+    }
 }
 
 fn tcp(published: u16) -> PublishedPort {
@@ -107,13 +116,21 @@ fn publishing(name: &str, ports: &[PublishedPort]) -> ServiceSpec {
 
 fn joining(name: &str, networks: &[NetworkId]) -> ServiceSpec {
     let mut spec = service_spec(name, 1);
-    spec.task.networks =
-        networks.iter().map(|network| NetworkAttachment { network: *network, aliases: Vec::new() }).collect();
+    spec.task.networks = networks
+        .iter()
+        .map(|network| NetworkAttachment {
+            network: *network,
+            aliases: Vec::new(),
+        })
+        .collect();
     spec
 }
 
 fn in_subnet(name: &str, subnet: &str) -> NetworkSpec {
-    NetworkSpec { subnet: Some(subnet.parse().unwrap()), ..network_spec(name) }
+    NetworkSpec {
+        subnet: Some(subnet.parse().unwrap()),
+        ..network_spec(name)
+    }
 }
 
 fn kind_and_message<T: std::fmt::Debug>(outcome: Result<T, Refusal>) -> (RefusalKind, String) {
@@ -123,7 +140,10 @@ fn kind_and_message<T: std::fmt::Debug>(outcome: Result<T, Refusal>) -> (Refusal
 
 /// Returns a manager status with the given Raft ID.
 fn status(raft_id: u64) -> ManagerStatus {
-    ManagerStatus { raft_id, addr: ([192, 0, 2, 10], 2377).into() }
+    ManagerStatus {
+        raft_id,
+        addr: ([192, 0, 2, 10], 2377).into(),
+    }
 }
 
 type Change = fn(&mut ServiceSpec);
@@ -137,15 +157,24 @@ fn duplicate_names_and_second_ingress_network_are_rejected() {
     let kind = RefusalKind::AlreadyExists;
     assert_eq!(
         kind_and_message(service),
-        (kind, "name conflicts with an existing object: service Web already exists".into())
+        (
+            kind,
+            "name conflicts with an existing object: service Web already exists".into()
+        )
     );
     let network = fixture.network(network_spec("net"));
     assert_eq!(
         kind_and_message(network),
-        (kind, "name conflicts with an existing object: network net already exists".into())
+        (
+            kind,
+            "name conflicts with an existing object: network net already exists".into()
+        )
     );
     fixture.service(service_spec("net", 1)).unwrap();
-    let second = NetworkSpec { ingress: true, ..network_spec("second") };
+    let second = NetworkSpec {
+        ingress: true,
+        ..network_spec("second")
+    };
     assert_eq!(
         kind_and_message(fixture.network(second)),
         (kind, "ingress network (ingress) is already present".into())
@@ -155,19 +184,49 @@ fn duplicate_names_and_second_ingress_network_are_rejected() {
 #[test]
 fn unknown_ids_return_not_found() {
     let mut fixture = Fixture::new();
-    let missing = |what: &str| (RefusalKind::NotFound, format!("{what} 0000000000000000000000009 not found"));
+    let missing = |what: &str| {
+        (
+            RefusalKind::NotFound,
+            format!("{what} 0000000000000000000000009 not found"),
+        )
+    };
     let (service, network) = (ServiceId::from_bits(9), NetworkId::from_bits(9));
-    assert_eq!(kind_and_message(fixture.service(joining("a", &[network]))), missing("network"));
     assert_eq!(
-        kind_and_message(update_service(&fixture.store, service, 1, service_spec("a", 1), AT)),
+        kind_and_message(fixture.service(joining("a", &[network]))),
+        missing("network")
+    );
+    assert_eq!(
+        kind_and_message(update_service(
+            &fixture.store,
+            service,
+            1,
+            service_spec("a", 1),
+            AT
+        )),
         missing("service")
     );
-    assert_eq!(kind_and_message(scale_service(&fixture.store, service, 1, 2, AT)), missing("service"));
-    assert_eq!(kind_and_message(remove_service(&fixture.store, service, AT)), missing("service"));
-    assert_eq!(kind_and_message(remove_network(&fixture.store, network, AT)), missing("network"));
+    assert_eq!(
+        kind_and_message(scale_service(&fixture.store, service, 1, 2, AT)),
+        missing("service")
+    );
+    assert_eq!(
+        kind_and_message(remove_service(&fixture.store, service, AT)),
+        missing("service")
+    );
+    assert_eq!(
+        kind_and_message(remove_network(&fixture.store, network, AT)),
+        missing("network")
+    );
     let node = NodeId::from_bits(9);
     assert_eq!(
-        kind_and_message(update_node(&fixture.store, node, 1, NodeSpec::default(), &NONE_REACHABLE, AT)),
+        kind_and_message(update_node(
+            &fixture.store,
+            node,
+            1,
+            NodeSpec::default(),
+            &NONE_REACHABLE,
+            AT
+        )),
         missing("node")
     );
     assert_eq!(
@@ -182,23 +241,45 @@ fn unknown_ids_return_not_found() {
         kind_and_message(rejoin_node(&fixture.store, join_request(9), &NONE_REACHABLE, AT)),
         missing("node")
     );
-    assert_eq!(kind_and_message(record_certificate(&fixture.store, node, [2; 32], AT)), missing("node"));
-    assert_eq!(kind_and_message(enter_raft(&fixture.store, node, status(9), AT)), missing("node"));
-    assert_eq!(kind_and_message(leave_raft(&fixture.store, node, AT)), missing("node"));
-    assert_eq!(kind_and_message(force_new_cluster(&fixture.store, node, &status(9), AT)), missing("node"));
+    assert_eq!(
+        kind_and_message(record_certificate(&fixture.store, node, [2; 32], AT)),
+        missing("node")
+    );
+    assert_eq!(
+        kind_and_message(enter_raft(&fixture.store, node, status(9), AT)),
+        missing("node")
+    );
+    assert_eq!(
+        kind_and_message(leave_raft(&fixture.store, node, AT)),
+        missing("node")
+    );
+    assert_eq!(
+        kind_and_message(force_new_cluster(&fixture.store, node, &status(9), AT)),
+        missing("node")
+    );
 }
 
 #[test]
 fn port_conflict_error_says_who_uses_the_port() {
     let mut fixture = Fixture::new();
     let node = fixture
-        .join(2, |join| join.description.listening = vec![(Port::new(22).unwrap(), Protocol::Tcp)])
+        .join(2, |join| {
+            join.description.listening = vec![(Port::new(22).unwrap(), Protocol::Tcp)];
+        })
         .unwrap();
     let web = fixture.service(publishing("web", &[tcp(8080)])).unwrap();
-    let host = fixture.service(publishing("host", &[port(9090, PublishMode::Host, Protocol::Tcp)])).unwrap();
+    let host = fixture
+        .service(publishing(
+            "host",
+            &[port(9090, PublishMode::Host, Protocol::Tcp)],
+        ))
+        .unwrap();
     let kind = RefusalKind::FailedPrecondition;
     let refusals = [
-        (tcp(8080), format!("port '8080' is already in use by service 'web' ({web}) as an ingress port")),
+        (
+            tcp(8080),
+            format!("port '8080' is already in use by service 'web' ({web}) as an ingress port"),
+        ),
         (
             tcp(9090),
             format!("port '9090' is already in use by service 'host' ({host}) as a host-published port"),
@@ -207,7 +288,10 @@ fn port_conflict_error_says_who_uses_the_port() {
             port(8080, PublishMode::Host, Protocol::Tcp),
             format!("port '8080' is already in use by service 'web' ({web}) as an ingress port"),
         ),
-        (tcp(2377), "port 2377/tcp is reserved for cluster management".into()),
+        (
+            tcp(2377),
+            "port 2377/tcp is reserved for cluster management".into(),
+        ),
         (
             port(7946, PublishMode::Ingress, Protocol::Udp),
             "port 7946/udp is reserved for node liveness probes".into(),
@@ -216,10 +300,16 @@ fn port_conflict_error_says_who_uses_the_port() {
             port(4789, PublishMode::Host, Protocol::Udp),
             "port 4789/udp is reserved for overlay network traffic".into(),
         ),
-        (tcp(22), format!("port 22/tcp is in use by a process on node n2 ({node})")),
+        (
+            tcp(22),
+            format!("port 22/tcp is in use by a process on node n2 ({node})"),
+        ),
     ];
     for (requested, refusal) in refusals {
-        assert_eq!(kind_and_message(fixture.service(publishing("other", &[requested]))), (kind, refusal));
+        assert_eq!(
+            kind_and_message(fixture.service(publishing("other", &[requested]))),
+            (kind, refusal)
+        );
     }
     // Remove the node `n2` from the cluster. Port 22 was in use only on that node, so a service must now be able to
     // publish it.
@@ -240,8 +330,12 @@ fn port_conflict_error_says_who_uses_the_port() {
 #[test]
 fn released_port_can_be_published_again() {
     let mut fixture = Fixture::new();
-    let web = fixture.service(publishing("web", &[tcp(8080), tcp(8081)])).unwrap();
-    fixture.update(web, |spec| spec.endpoint.ports = vec![tcp(8081), tcp(8082)]).unwrap();
+    let web = fixture
+        .service(publishing("web", &[tcp(8080), tcp(8081)]))
+        .unwrap();
+    fixture
+        .update(web, |spec| spec.endpoint.ports = vec![tcp(8081), tcp(8082)])
+        .unwrap();
     fixture.service(publishing("other", &[tcp(8080)])).unwrap();
     assert!(fixture.service(publishing("third", &[tcp(8082)])).is_err());
     let gone = remove_service(&fixture.store, web, AT).unwrap();
@@ -260,7 +354,12 @@ fn service_cannot_publish_port_without_ingress_network() {
         kind_and_message(fixture.service(publishing("a", &[tcp(80)]))),
         (RefusalKind::FailedPrecondition, refusal.into())
     );
-    fixture.network(NetworkSpec { ingress: true, ..network_spec("door") }).unwrap();
+    fixture
+        .network(NetworkSpec {
+            ingress: true,
+            ..network_spec("door")
+        })
+        .unwrap();
     fixture.service(publishing("a", &[tcp(80)])).unwrap();
 }
 
@@ -270,13 +369,24 @@ fn service_update_requires_current_version() {
     let id = fixture.service(service_spec("web", 1)).unwrap();
     let spec = fixture.store.service(id).unwrap().spec.clone();
     let stale = update_service(&fixture.store, id, 1, spec, AT);
-    assert_eq!(kind_and_message(stale), (RefusalKind::OutOfSequence, "update out of sequence".into()));
-    fixture.update(id, |spec| spec.mode = ServiceMode::Replicated { replicas: 4 }).unwrap();
+    assert_eq!(
+        kind_and_message(stale),
+        (RefusalKind::OutOfSequence, "update out of sequence".into())
+    );
+    fixture
+        .update(id, |spec| spec.mode = ServiceMode::Replicated { replicas: 4 })
+        .unwrap();
     let service = fixture.store.service(id).unwrap();
-    assert_eq!(service.previous_spec.as_ref().unwrap().mode, ServiceMode::Replicated { replicas: 1 });
+    assert_eq!(
+        service.previous_spec.as_ref().unwrap().mode,
+        ServiceMode::Replicated { replicas: 1 }
+    );
     let scaled = scale_service(&fixture.store, id, service.meta.version, 9, AT).unwrap();
     fixture.apply(&scaled);
-    assert_eq!(fixture.store.service(id).unwrap().spec.mode, ServiceMode::Replicated { replicas: 9 });
+    assert_eq!(
+        fixture.store.service(id).unwrap().spec.mode,
+        ServiceMode::Replicated { replicas: 9 }
+    );
 }
 
 #[test]
@@ -284,9 +394,15 @@ fn update_rejects_name_and_mode_changes() {
     let mut fixture = Fixture::new();
     let id = fixture.service(service_spec("web", 1)).unwrap();
     let renamed = fixture.update(id, |spec| spec.name = "other".parse().unwrap());
-    assert_eq!(kind_and_message(renamed).1, "invalid name: renaming services is not supported");
+    assert_eq!(
+        kind_and_message(renamed).1,
+        "invalid name: renaming services is not supported"
+    );
     let changed = fixture.update(id, |spec| spec.mode = ServiceMode::Global);
-    assert_eq!(kind_and_message(changed).1, "invalid mode: service mode change is not allowed");
+    assert_eq!(
+        kind_and_message(changed).1,
+        "invalid mode: service mode change is not allowed"
+    );
     let mut spec = service_spec("agent", 1);
     spec.mode = ServiceMode::Global;
     let agent = fixture.service(spec).unwrap();
@@ -307,14 +423,26 @@ fn service_keeps_its_vip_until_endpoint_mode_is_changed() {
     let id = fixture.service(spec).unwrap();
     let endpoint = |fixture: &Fixture| fixture.store.service(id).unwrap().endpoint.clone();
     let vip = endpoint(&fixture).vips;
-    fixture.update(id, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into()).unwrap();
-    fixture.update(id, |spec| spec.endpoint.ports.push(tcp(8081))).unwrap();
+    fixture
+        .update(id, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into())
+        .unwrap();
+    fixture
+        .update(id, |spec| spec.endpoint.ports.push(tcp(8081)))
+        .unwrap();
     fixture.update(id, |spec| spec.update.parallelism = 2).unwrap();
     assert_eq!(endpoint(&fixture).vips, vip, "updates keep the VIP");
     assert_eq!(endpoint(&fixture).ports.len(), 2);
     fixture.update(id, |spec| spec.endpoint.ports.clear()).unwrap();
-    fixture.update(id, |spec| spec.endpoint.mode = EndpointMode::Dnsrr).unwrap();
+    fixture
+        .update(id, |spec| spec.endpoint.mode = EndpointMode::Dnsrr)
+        .unwrap();
     assert!(endpoint(&fixture).vips.is_empty());
-    fixture.update(id, |spec| spec.endpoint.mode = EndpointMode::Vip).unwrap();
-    assert_ne!(endpoint(&fixture).vips, vip, "a released VIP is not reused immediately");
+    fixture
+        .update(id, |spec| spec.endpoint.mode = EndpointMode::Vip)
+        .unwrap();
+    assert_ne!(
+        endpoint(&fixture).vips,
+        vip,
+        "a released VIP is not reused immediately"
+    );
 }

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::encryption::{NUMBER_PREFIX, Reason, Stage};
-use crate::id::NodeId;
-use crate::object::{Node, NodeDescription, NodeState};
-use crate::refusal::Refusal;
+use mesh_model::encryption::{NUMBER_PREFIX, Reason, Stage};
+use mesh_model::id::NodeId;
+use mesh_model::object::{Node, NodeDescription, NodeState};
+
+use crate::command::refusal::Refusal;
+use crate::features::encryption::wants_encryption;
 use crate::store::Store;
 
 /// Number of leading Base64 characters by which public keys are compared. The rest can differ between two spellings of
@@ -15,14 +17,17 @@ const KEY_PREFIX_CHARS: usize = 40;
 
 /// Returns whether the cluster admits nodes that are reachable only through the tunnel.
 pub(crate) fn assigns_numbers(store: &Store) -> bool {
-    store.encryption() == Stage::On && store.wants_encryption()
+    store.encryption() == Stage::On && wants_encryption(store)
 }
 
 /// Gives `node` a free number, unless it has one. The search starts at a value derived from the node's ID, so that a
 /// new node is unlikely to inherit the flows of a removed one.
 pub(crate) fn assign_number(store: &Store, node: &mut Node) {
     node.status.assigned_number = node.status.assigned_number.or_else(|| {
-        let taken: BTreeSet<_> = store.nodes().filter_map(|other| other.status.assigned_number).collect();
+        let taken: BTreeSet<_> = store
+            .nodes()
+            .filter_map(|other| other.status.assigned_number)
+            .collect();
         let mut numbers = (0..1 << 24).map(|offset| {
             let [.., high, middle, low] = node.id.bits().wrapping_add(offset).to_be_bytes();
             Ipv4Addr::new(NUMBER_PREFIX, high, middle, low)
@@ -34,7 +39,9 @@ pub(crate) fn assign_number(store: &Store, node: &mut Node) {
 /// Assigns a number to the first manager of a new or restored cluster if its data path address is an IPv6 address.
 /// Fails if the manager needs a number and the cluster is not encrypted.
 pub(super) fn number_first_manager(store: &Store, node: &mut Node, stage: Stage) -> Result<(), Refusal> {
-    let IpAddr::V6(address) = node.status.data_path_addr else { return Ok(()) };
+    let IpAddr::V6(address) = node.status.data_path_addr else {
+        return Ok(());
+    };
     if stage != Stage::On {
         let reason = format!("{address} is an IPv6 address, but encryption is off; use an IPv4 address");
         return Err(Refusal::invalid("data path address", reason));
@@ -59,7 +66,11 @@ pub(crate) fn nat_addr(
 /// Fails if VXLAN cannot use `data_path_addr`, because it is an IPv6 address.
 pub(crate) fn check_ipv4(data_path_addr: IpAddr) -> Result<(), Refusal> {
     let reason = Reason::Ipv6(data_path_addr);
-    if data_path_addr.is_ipv4() { Ok(()) } else { Err(Refusal::EncryptionRequired { reason }) }
+    if data_path_addr.is_ipv4() {
+        Ok(())
+    } else {
+        Err(Refusal::EncryptionRequired { reason })
+    }
 }
 
 /// Fails if NAT separates the node's data path from the cluster.
@@ -67,15 +78,24 @@ pub(crate) fn check_ipv4(data_path_addr: IpAddr) -> Result<(), Refusal> {
 /// A node that shares a data path subnet with a manager passes, because only its management traffic crosses the NAT or
 /// a proxy.
 pub(crate) fn check_no_nat(store: &Store, node: &Node) -> Result<(), Refusal> {
-    let Some(nat_addr) = node.status.nat_addr else { return Ok(()) };
-    let has_route = |from: &Node, to: &Node| {
-        from.description.routes.iter().any(|route| route.contains(&to.status.number()))
+    let Some(nat_addr) = node.status.nat_addr else {
+        return Ok(());
     };
-    if store.nodes().any(|other| other.manager.is_some() && has_route(node, other) && has_route(other, node))
+    let has_route = |from: &Node, to: &Node| {
+        from.description
+            .routes
+            .iter()
+            .any(|route| route.contains(&to.status.number()))
+    };
+    if store
+        .nodes()
+        .any(|other| other.manager.is_some() && has_route(node, other) && has_route(other, node))
     {
         return Ok(());
     }
-    Err(Refusal::EncryptionRequired { reason: Reason::Nat(nat_addr) })
+    Err(Refusal::EncryptionRequired {
+        reason: Reason::Nat(nat_addr),
+    })
 }
 
 /// Returns whether node `id` newly claims `address`, which is another member's number, without connecting from it.
@@ -86,7 +106,9 @@ pub(crate) fn is_unproven_takeover(
     source: Option<IpAddr>,
 ) -> bool {
     source != Some(address)
-        && store.node(id).is_none_or(|known| known.status.data_path_addr != address)
+        && store
+            .node(id)
+            .is_none_or(|known| known.status.data_path_addr != address)
         && other_members(store, id).any(|other| other.status.number() == address)
 }
 
@@ -94,10 +116,14 @@ pub(crate) fn is_unproven_takeover(
 pub(super) fn check_promotion(node: &Node) -> Result<(), Refusal> {
     let status = &node.status;
     let is_hidden = status.addr.is_ipv4() && [status.data_path_addr, status.number()].contains(&status.addr);
-    match status.nat_addr.filter(|_| is_hidden && status.assigned_number.is_some()) {
-        Some(nat_addr) => {
-            Err(Refusal::ManagerBehindNat { node: node.description.hostname.clone(), nat_addr })
-        }
+    match status
+        .nat_addr
+        .filter(|_| is_hidden && status.assigned_number.is_some())
+    {
+        Some(nat_addr) => Err(Refusal::ManagerBehindNat {
+            node: node.description.hostname.clone(),
+            nat_addr,
+        }),
         None => Ok(()),
     }
 }
@@ -116,8 +142,11 @@ pub(crate) fn reject_foreign_keys<'s>(store: &'s Store, node: &mut Node) -> Opti
     if keys(node) == stored {
         return None;
     }
-    let new: BTreeSet<_> =
-        keys(node).iter().filter(|key| !stored.contains(key)).map(|key| prefix(key)).collect();
+    let new: BTreeSet<_> = keys(node)
+        .iter()
+        .filter(|key| !stored.contains(key))
+        .map(|key| prefix(key))
+        .collect();
     let owner =
         other_members(store, node.id).find(|other| keys(other).iter().any(|key| new.contains(prefix(key))));
     if owner.is_some() || keys(node).is_empty() {

@@ -10,18 +10,19 @@ mod options;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::content_references;
-use crate::label::{Declared, LabelError, Parsed, Problem};
-use crate::port::PublishMode;
-use crate::refusal::Refusal;
-use crate::spec::{
+use mesh_model::label::{self, Declared, LabelError, Parsed, Problem};
+use mesh_model::port::PublishMode;
+use mesh_model::spec::{
     ClusterSpec, ContainerSpec, EndpointMode, EndpointSpec, HEARTBEATS_MISSED, Labels, MountSource,
     NetworkAttachment, NodeSpec, RaftTicks, ResourceAmount, Resources, ServiceMode, ServiceSpec, TaskSpec,
     UpdateConfig,
 };
-use crate::text::{excerpt, is_terminal_control};
-use crate::version::{ClusterVersion, NeedsUpgrade};
-use crate::{image, label, name, template};
+use mesh_model::text::{excerpt, is_terminal_control};
+use mesh_model::version::{ClusterVersion, NeedsUpgrade};
+use mesh_model::{image, name, template};
+
+use super::content_references;
+use crate::command::refusal::Refusal;
 
 /// Maximum number of labels per object.
 pub const LABELS_MAX: usize = 256;
@@ -33,7 +34,7 @@ pub const LIST_ENTRIES_MAX: usize = 4096;
 pub const LIST_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of replicas per service.
 pub const REPLICAS_MAX: u32 = 100_000;
-/// Maximum size of a [`Spelling`](crate::spec::Spelling), in bytes.
+/// Maximum size of a [`Spelling`](mesh_model::spec::Spelling), in bytes.
 const SPELLING_MAX: usize = 512 << 10;
 /// Maximum number of placement constraints. The same limit applies to placement preferences and platforms.
 pub const CONSTRAINTS_MAX: usize = 64;
@@ -61,11 +62,19 @@ const AMOUNT_MAX: u64 = 1 << 53;
 type Checked = Result<(), Refusal>;
 
 fn require(good: bool, field: &str, reason: impl Into<String>) -> Checked {
-    if good { Ok(()) } else { Err(Refusal::invalid(field, reason)) }
+    if good {
+        Ok(())
+    } else {
+        Err(Refusal::invalid(field, reason))
+    }
 }
 
 fn at_most(found: usize, limit: usize, field: &str) -> Checked {
-    require(found <= limit, field, format!("{found} entries exceed the limit of {limit}"))
+    require(
+        found <= limit,
+        field,
+        format!("{found} entries exceed the limit of {limit}"),
+    )
 }
 
 pub(super) fn labels(labels: &Labels, field: &str) -> Checked {
@@ -91,7 +100,11 @@ pub(super) fn declared<T: Declared>(labels: &Parsed<T>, cluster: ClusterVersion)
 }
 
 fn text(text: &str, field: &str) -> Checked {
-    require(text.len() <= TEXT_MAX, field, format!("must not be longer than {TEXT_MAX} bytes"))?;
+    require(
+        text.len() <= TEXT_MAX,
+        field,
+        format!("must not be longer than {TEXT_MAX} bytes"),
+    )?;
     require(!text.contains('\0'), field, "must not contain a NUL character")
 }
 
@@ -103,7 +116,11 @@ fn string_list(entries: &[String], field: &str) -> Checked {
         field,
         format!("size of {bytes} bytes exceeds the limit of {LIST_BYTES_MAX} bytes"),
     )?;
-    require(!entries.iter().any(|entry| entry.contains('\0')), field, "must not contain a NUL character")
+    require(
+        !entries.iter().any(|entry| entry.contains('\0')),
+        field,
+        "must not contain a NUL character",
+    )
 }
 
 fn duration(duration: Duration, field: &str) -> Checked {
@@ -122,13 +139,19 @@ pub(super) fn service(
     *image = image::normalize(image).map_err(|error| Refusal::invalid("image", error.to_string()))?;
     labels(&spec.labels, "labels")?;
     service_labels(spec, cluster)?;
-    require(spec.spelling.0.len() <= SPELLING_MAX, "spec", "the fields without effect are too large")?;
+    require(
+        spec.spelling.0.len() <= SPELLING_MAX,
+        "spec",
+        "the fields without effect are too large",
+    )?;
     mode(spec.mode)?;
     cron::check(spec)?;
-    crate::routes::check_options(spec, stored)?;
-    crate::requests::check(spec, stored)?;
+    crate::features::routes::check_options(spec, stored)?;
+    crate::features::requests::check(spec, stored)?;
     if spec.mode.is_job() {
-        let plain = [spec.update, spec.rollback].iter().all(|config| *config == UpdateConfig::default());
+        let plain = [spec.update, spec.rollback]
+            .iter()
+            .all(|config| *config == UpdateConfig::default());
         require(plain, "update config", "Jobs may not have an update config")?;
     }
     task(&spec.task)?;
@@ -140,13 +163,24 @@ pub(super) fn service(
 
 fn mode(mode: ServiceMode) -> Checked {
     let at_most = |number: u32, field: &str| {
-        require(number <= REPLICAS_MAX, field, format!("{number} exceeds the limit of {REPLICAS_MAX}"))
+        require(
+            number <= REPLICAS_MAX,
+            field,
+            format!("{number} exceeds the limit of {REPLICAS_MAX}"),
+        )
     };
     match mode {
         ServiceMode::Replicated { replicas } => at_most(replicas, "replicas"),
-        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+        ServiceMode::ReplicatedJob {
+            max_concurrent,
+            total_completions,
+        } => {
             let ends = max_concurrent >= 1 || total_completions == 0;
-            require(ends, "max concurrent", "must be at least 1, or the job can never complete")?;
+            require(
+                ends,
+                "max concurrent",
+                "must be at least 1, or the job can never complete",
+            )?;
             at_most(max_concurrent, "max concurrent")?;
             at_most(total_completions, "total completions")
         }
@@ -164,20 +198,38 @@ fn service_labels(spec: &ServiceSpec, cluster: ClusterVersion) -> Checked {
         }
     }
     let values = spec.labels.parsed();
-    duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
-    duration(values.request_timeout.unwrap_or_default(), &format!("label {}", label::TIMEOUT))?;
-    let starts_first =
-        [spec.update, spec.rollback].iter().any(|it| it.order == crate::spec::UpdateOrder::StartFirst)
-            && !values.if_stateless.contains(&label::UpdateSetting::Order);
+    duration(
+        values.drain.unwrap_or_default(),
+        &format!("label {}", label::DRAIN),
+    )?;
+    duration(
+        values.request_timeout.unwrap_or_default(),
+        &format!("label {}", label::TIMEOUT),
+    )?;
+    let starts_first = [spec.update, spec.rollback]
+        .iter()
+        .any(|it| it.order == mesh_model::spec::UpdateOrder::StartFirst)
+        && !values.if_stateless.contains(&label::UpdateSetting::Order);
     require(
         !(values.at_most_once && starts_first),
         &format!("label {}", label::AT_MOST_ONCE),
         "requires the order stop-first for updates and rollbacks",
     )?;
     require(
+        values.backs_up_directories != Some(true) || spec.pins_directories(),
+        &format!("label {}", label::BACKUP),
+        format!(
+            "only directories that pin a task are saved, which needs a replicated service without {}=off",
+            label::PIN_DIRECTORIES
+        ),
+    )?;
+    require(
         !values.automatic_canary || values.canary_percent.is_some(),
         &format!("label {}", label::UPDATE_CANARY_AUTO),
-        format!("requires the label {}, such as --update-canary 10%", label::UPDATE_CANARY),
+        format!(
+            "requires the label {}, such as --update-canary 10%",
+            label::UPDATE_CANARY
+        ),
     )
 }
 
@@ -186,9 +238,21 @@ fn task(spec: &TaskSpec) -> Checked {
     resources(&spec.resources)?;
     duration(spec.restart.delay, "restart delay")?;
     duration(spec.restart.window, "restart window")?;
-    at_most(spec.placement.constraints.len(), CONSTRAINTS_MAX, "placement constraints")?;
-    at_most(spec.placement.preferences.len(), CONSTRAINTS_MAX, "placement preferences")?;
-    at_most(spec.placement.platforms.len(), CONSTRAINTS_MAX, "placement platforms")?;
+    at_most(
+        spec.placement.constraints.len(),
+        CONSTRAINTS_MAX,
+        "placement constraints",
+    )?;
+    at_most(
+        spec.placement.preferences.len(),
+        CONSTRAINTS_MAX,
+        "placement preferences",
+    )?;
+    at_most(
+        spec.placement.platforms.len(),
+        CONSTRAINTS_MAX,
+        "placement platforms",
+    )?;
     networks(&spec.networks)
 }
 
@@ -206,29 +270,49 @@ fn container(spec: &ContainerSpec) -> Checked {
     labels(&spec.labels, "container labels")?;
     if let Some(hostname) = &spec.hostname {
         let good = name::is_container_hostname(&template::sample(hostname));
-        require(good, "hostname", format!("{:?} is not a valid host name", excerpt(hostname)))?;
+        require(
+            good,
+            "hostname",
+            format!("{:?} is not a valid host name", excerpt(hostname)),
+        )?;
         not_reserved(hostname, "hostname")?;
     }
     if let Some(dir) = &spec.dir {
         text(dir, "workdir")?;
-        require(dir.starts_with('/'), "workdir", format!("{:?} is not an absolute path", excerpt(dir)))?;
+        require(
+            dir.starts_with('/'),
+            "workdir",
+            format!("{:?} is not an absolute path", excerpt(dir)),
+        )?;
     }
     if let Some(user) = &spec.user {
         text(user, "user")?;
         let plain = !user.is_empty() && !user.contains(char::is_whitespace);
-        require(plain, "user", format!("{:?} is not a user name or UID[:GID]", excerpt(user)))?;
+        require(
+            plain,
+            "user",
+            format!("{:?} is not a user name or UID[:GID]", excerpt(user)),
+        )?;
     }
     if let Some(signal) = &spec.stop_signal {
-        require(is_signal(signal), "stop signal", format!("{:?} is not a signal", excerpt(signal)))?;
+        require(
+            is_signal(signal),
+            "stop signal",
+            format!("{:?} is not a signal", excerpt(signal)),
+        )?;
     }
     content_references::check(spec)?;
     options::check(spec)?;
-    spec.stop_grace_period.map_or(Ok(()), |grace| duration(grace, "stop grace period"))?;
+    spec.stop_grace_period
+        .map_or(Ok(()), |grace| duration(grace, "stop grace period"))?;
     health::check(&spec.health)
 }
 
 fn not_reserved(text: &str, field: &str) -> Checked {
-    let reason = format!("{:?}: the prefix \"tasks.\" is reserved for service discovery", excerpt(text));
+    let reason = format!(
+        "{:?}: the prefix \"tasks.\" is reserved for service discovery",
+        excerpt(text)
+    );
     require(!name::is_reserved(text), field, reason)
 }
 
@@ -244,7 +328,13 @@ fn is_signal(text: &str) -> bool {
 }
 
 fn resources(resources: &Resources) -> Checked {
-    let Resources { limits, reservations, pids_limit, generic, named } = resources;
+    let Resources {
+        limits,
+        reservations,
+        pids_limit,
+        generic,
+        named,
+    } = resources;
     at_most(generic.len() + named.len(), GENERIC_MAX, "generic resources")?;
     for (kind, names) in named {
         generic_kind(kind)?;
@@ -252,7 +342,11 @@ fn resources(resources: &Resources) -> Checked {
     }
     for (kind, wanted) in generic {
         generic_kind(kind)?;
-        require(*wanted > 0, "generic resources", format!("the count of {kind} must be at least 1"))?;
+        require(
+            *wanted > 0,
+            "generic resources",
+            format!("the count of {kind} must be at least 1"),
+        )?;
     }
     amount(limits, "limit")?;
     amount(reservations, "reservation")?;
@@ -301,22 +395,41 @@ fn amount(amount: &ResourceAmount, what: &str) -> Checked {
     require(
         cpu_good,
         &cpu,
-        format!("{} nano-CPUs: must be at least {CPU_MIN} (0.001 CPUs)", amount.nano_cpus),
+        format!(
+            "{} nano-CPUs: must be at least {CPU_MIN} (0.001 CPUs)",
+            amount.nano_cpus
+        ),
     )?;
     let memory_good = amount.memory_bytes == 0 || amount.memory_bytes >= MEMORY_MIN;
-    require(memory_good, &memory, format!("{} bytes: must be at least 4MiB", amount.memory_bytes))
+    require(
+        memory_good,
+        &memory,
+        format!("{} bytes: must be at least 4MiB", amount.memory_bytes),
+    )
 }
 
 fn networks(attachments: &[NetworkAttachment]) -> Checked {
     at_most(attachments.len(), NETWORKS_MAX, "networks")?;
     for (at, attachment) in attachments.iter().enumerate() {
-        let twice = attachments[..at].iter().any(|other| other.network == attachment.network);
-        require(!twice, "networks", format!("network {} is listed twice", attachment.network))?;
+        let twice = attachments[..at]
+            .iter()
+            .any(|other| other.network == attachment.network);
+        require(
+            !twice,
+            "networks",
+            format!("network {} is listed twice", attachment.network),
+        )?;
         at_most(attachment.aliases.len(), ALIASES_MAX, "network aliases")?;
         if let Some(bad) = attachment.aliases.iter().find(|alias| !name::is_alias(alias)) {
-            return Err(Refusal::invalid("network aliases", format!("{:?} is not a DNS name", excerpt(bad))));
+            return Err(Refusal::invalid(
+                "network aliases",
+                format!("{:?} is not a DNS name", excerpt(bad)),
+            ));
         }
-        attachment.aliases.iter().try_for_each(|alias| not_reserved(alias, "network aliases"))?;
+        attachment
+            .aliases
+            .iter()
+            .try_for_each(|alias| not_reserved(alias, "network aliases"))?;
     }
     Ok(())
 }
@@ -328,7 +441,7 @@ fn endpoint(spec: &EndpointSpec) -> Checked {
     let reason = "port published with ingress mode can't be used with dnsrr mode";
     require(!(ingress && round_robin), "ports", reason)?;
     for (at, port) in spec.ports.iter().enumerate() {
-        let same = |other: &&crate::port::PublishedPort| {
+        let same = |other: &&mesh_model::port::PublishedPort| {
             (other.published, other.protocol) == (port.published, port.protocol)
         };
         let twice = port.published.is_some() && spec.ports[..at].iter().any(|other| same(&other));
@@ -341,31 +454,54 @@ fn update(config: &UpdateConfig, what: &str) -> Checked {
     duration(config.delay, &format!("{what} delay"))?;
     duration(config.monitor, &format!("{what} monitor"))?;
     let ratio = (0.0..=1.0).contains(&config.max_failure_ratio);
-    require(ratio, &format!("{what} max failure ratio"), "cannot be less than 0 or bigger than 1")
+    require(
+        ratio,
+        &format!("{what} max failure ratio"),
+        "cannot be less than 0 or bigger than 1",
+    )
 }
 
 pub(super) fn node(spec: &NodeSpec, cluster: ClusterVersion) -> Checked {
     labels(&spec.labels, "labels")?;
     declared(&spec.labels, cluster)?;
-    let named = spec.name.as_ref().is_none_or(|text| text.is_empty() || name::is_node_name(text));
+    let named = spec
+        .name
+        .as_ref()
+        .is_none_or(|text| text.is_empty() || name::is_node_name(text));
     require(named, "name", "must be valid as a DNS name component")
 }
 
 pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
     labels(&spec.labels, "labels")?;
     let heartbeats = Duration::from_millis(100)..=Duration::from_hours(1);
-    require(heartbeats.contains(&spec.heartbeat), "dispatcher heartbeat", "must be between 100ms and 1h")?;
+    require(
+        heartbeats.contains(&spec.heartbeat),
+        "dispatcher heartbeat",
+        "must be between 100ms and 1h",
+    )?;
     let least = spec.heartbeat * HEARTBEATS_MISSED;
     let is_default = spec.replace_after == ClusterSpec::default().replace_after;
     let good = is_default || (least..=Duration::from_hours(24)).contains(&spec.replace_after);
     let reason = format!("must be between {least:?} (the heartbeat timeout) and 24h");
     require(good, "replace after", reason)?;
-    require(spec.task_history_limit <= 1000, "task history limit", "must be at most 1000")?;
+    require(
+        spec.task_history_limit <= 1000,
+        "task history limit",
+        "must be at most 1000",
+    )?;
     let lifetimes = Duration::from_hours(1)..=Duration::from_hours(20 * 365 * 24);
     let reason = "must be between 1h0m0s, which is the minimum certificate expiry time, and 20 years";
-    require(lifetimes.contains(&spec.certificate_life), "certificate expiry", reason)?;
+    require(
+        lifetimes.contains(&spec.certificate_life),
+        "certificate expiry",
+        reason,
+    )?;
     let entries = 1..=1_000_000;
-    require(entries.contains(&spec.snapshot_interval), "snapshot interval", "must be between 1 and 1000000")?;
+    require(
+        entries.contains(&spec.snapshot_interval),
+        "snapshot interval",
+        "must be between 1 and 1000000",
+    )?;
     let kept = spec.entries_kept <= 1_000_000;
     require(kept, "log entries for slow followers", "must be at most 1000000")?;
     let ticks = spec.raft_ticks;
@@ -375,9 +511,17 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
         "must be between 10 and 100",
     )?;
     let reason = "must be between 1 and a tenth of the election tick";
-    require(ticks.heartbeat_range().contains(&ticks.heartbeat), "heartbeat tick", reason)?;
+    require(
+        ticks.heartbeat_range().contains(&ticks.heartbeat),
+        "heartbeat tick",
+        reason,
+    )?;
     let ports = 1024..=49151;
-    require(ports.contains(&spec.data_path_port), "data path port", "must be between 1024 and 49151")?;
+    require(
+        ports.contains(&spec.data_path_port),
+        "data path port",
+        "must be between 1024 and 49151",
+    )?;
     let own = [2377, 7946].contains(&spec.data_path_port);
     require(
         !own,
@@ -390,16 +534,32 @@ pub(super) fn cluster(spec: &ClusterSpec) -> Checked {
         "default address pool mask length",
         "must be between 8 and 29",
     )?;
-    require(!spec.default_address_pool.is_empty(), "default address pool", "must not be empty")?;
+    require(
+        !spec.default_address_pool.is_empty(),
+        "default address pool",
+        "must not be empty",
+    )?;
     at_most(spec.default_address_pool.len(), 64, "default address pool")?;
     for (at, pool) in spec.default_address_pool.iter().enumerate() {
         let field = "default address pool";
-        require(pool.addr().is_ipv4(), field, format!("{pool}: IPv6 is not supported"))?;
+        require(
+            pool.addr().is_ipv4(),
+            field,
+            format!("{pool}: IPv6 is not supported"),
+        )?;
         require(pool.trunc() == *pool, field, format!("{pool} has host bits set"))?;
         let large = pool.prefix_len() <= spec.subnet_prefix_len;
-        require(large, field, format!("{pool} is smaller than the subnet size /{}", spec.subnet_prefix_len))?;
-        let clear =
-            spec.default_address_pool[..at].iter().all(|other| !crate::allocate::overlap(other, pool));
+        require(
+            large,
+            field,
+            format!(
+                "{pool} is smaller than the subnet size /{}",
+                spec.subnet_prefix_len
+            ),
+        )?;
+        let clear = spec.default_address_pool[..at]
+            .iter()
+            .all(|other| !crate::leader::allocate::overlap(other, pool));
         require(clear, field, format!("{pool} overlaps another pool"))?;
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Adopts the tasks that the nodes have started since the backup from which the cluster was restored.
 //!
-//! A node that [awaits adoption](crate::object::NodeStatus::awaits_adoption) gets no assignments, because they would
+//! A node that [awaits adoption](mesh_model::object::NodeStatus::awaits_adoption) gets no assignments, because they would
 //! stop its tasks and name backends that are long gone. The node keeps serving with the assignments that it has. Once all
 //! such nodes have reported their tasks, the leader corrects the store, and makes the nodes open new sessions.
 //!
@@ -11,16 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::assignment::HeldTask;
+use mesh_model::id::NodeId;
+use mesh_model::object::{EndpointId, Node, Service, Task, TaskEndpoint, TaskState};
+use mesh_model::spec::{ContainerSpec, ServiceMode};
+use mesh_model::time::Timestamp;
+
 use super::reports::sanitize;
-use crate::allocate::task_networks;
-use crate::assignment::HeldTask;
-use crate::draft::{Draft, with_state};
-use crate::id::NodeId;
-use crate::object::{EndpointId, Node, Service, Task, TaskEndpoint, TaskState};
-use crate::scheduler::is_claim_of;
-use crate::spec::{ContainerSpec, ServiceMode};
-use crate::store::{Change, Delta, Store, may_stay};
-use crate::time::Timestamp;
+use crate::features::data::lookup::may_stay;
+use crate::features::data::status::current_copies;
+use crate::leader::allocate::task_networks;
+use crate::leader::draft::{Draft, with_state};
+use crate::leader::scheduler::is_claim_of;
+use crate::store::{Change, Delta, Store};
 
 /// Maximum time for which a leader waits for the nodes' reports. A node finds a manager at a new address within seconds.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,8 +40,9 @@ pub(super) struct Adoption {
 
 impl Adoption {
     pub(super) fn new(store: &Store, now: Timestamp) -> Self {
-        let awaited =
-            store.nodes().filter(|it| it.status.awaits_adoption && !it.status.state.is_down_or_left());
+        let awaited = store
+            .nodes()
+            .filter(|it| it.status.awaits_adoption && !it.status.state.is_down_or_left());
         Self {
             reports: BTreeMap::new(),
             awaited: awaited.map(|it| it.id).collect(),
@@ -66,7 +70,9 @@ impl Adoption {
 
     /// Handles a committed change. Returns a node whose deferred session has to be replaced by a new one.
     pub(super) fn observe(&mut self, change: &Change) -> Option<NodeId> {
-        let Change::Node(Delta { old: Some(old), new }) = change else { return None };
+        let Change::Node(Delta { old: Some(old), new }) = change else {
+            return None;
+        };
         if new.as_ref().is_some_and(|new| new.status.awaits_adoption) {
             return None;
         }
@@ -104,13 +110,18 @@ impl Adoption {
         }
         let endpoints = draft.store().tasks().flat_map(|task| &task.endpoints);
         let mut taken: BTreeSet<_> = endpoints.map(|endpoint| endpoint.id).collect();
-        for (node, held) in
-            self.reports.iter().flat_map(|(node, tasks)| tasks.iter().map(|held| (*node, held)))
+        for (node, held) in self
+            .reports
+            .iter()
+            .flat_map(|(node, tasks)| tasks.iter().map(|held| (*node, held)))
         {
             let task = adopted(draft.store(), node, held, &taken).or_else(|| twin(draft.store(), node, held));
             if let Some(task) = task.filter(|_| !draft.is_full()) {
                 taken.extend(task.endpoints.iter().map(|endpoint| endpoint.id));
-                draft.put_task(Task { running_at: Some(draft.now()), ..task });
+                draft.put_task(Task {
+                    running_at: Some(draft.now()),
+                    ..task
+                });
                 has_changed = true;
             }
         }
@@ -135,7 +146,10 @@ fn awaits_adoption(store: &Store, node: NodeId) -> bool {
 fn forget_unplaced_tasks<'h>(draft: &mut Draft<'_>, held: impl Iterator<Item = &'h HeldTask>) -> bool {
     let mut has_changed = false;
     for held in held {
-        let stored = draft.store().task(held.id).filter(|it| it.status.state < TaskState::Assigned);
+        let stored = draft
+            .store()
+            .task(held.id)
+            .filter(|it| it.status.state < TaskState::Assigned);
         if let Some(task) = stored.filter(|_| !draft.is_full()).cloned() {
             draft.delete_task(&task);
             has_changed = true;
@@ -149,13 +163,21 @@ fn forget_unplaced_tasks<'h>(draft: &mut Draft<'_>, held: impl Iterator<Item = &
 /// That includes tasks that had not started when the backup was taken. Starting them now could repeat a job, or make an
 /// old copy of a volume current.
 fn end_missing_tasks(draft: &mut Draft<'_>, node: NodeId, held: &[HeldTask]) -> bool {
-    let held = held.iter().filter(|it| !it.is_stopping || at_most_once(draft.store(), it).is_some());
+    let held = held
+        .iter()
+        .filter(|it| !it.is_stopping || at_most_once(draft.store(), it).is_some());
     let held: BTreeSet<_> = held.map(|task| task.id).collect();
     let tasks = draft.store().node_tasks(node).filter(|task| task.is_on_node());
     let missing: Vec<_> = tasks.filter(|task| !held.contains(&task.id)).cloned().collect();
     for task in &missing {
         let err = "the task ended after the cluster backup was taken";
-        draft.put_task(with_state(task, TaskState::Orphaned, "orphaned", err, draft.now()));
+        draft.put_task(with_state(
+            task,
+            TaskState::Orphaned,
+            "orphaned",
+            err,
+            draft.now(),
+        ));
     }
     !missing.is_empty()
 }
@@ -165,7 +187,9 @@ fn end_missing_tasks(draft: &mut Draft<'_>, node: NodeId, held: &[HeldTask]) -> 
 fn adopted(store: &Store, node: NodeId, held: &HeldTask, taken: &BTreeSet<EndpointId>) -> Option<Task> {
     let is_new =
         held.status.state == TaskState::Running && !held.is_stopping && store.task(held.id).is_none();
-    let service = store.service(held.service).filter(|service| is_new && held.runs(&service.spec.task))?;
+    let service = store
+        .service(held.service)
+        .filter(|service| is_new && held.runs(&service.spec.task))?;
     let mut task = Task {
         id: held.id,
         node: Some(node),
@@ -177,9 +201,11 @@ fn adopted(store: &Store, node: NodeId, held: &HeldTask, taken: &BTreeSet<Endpoi
     };
     sanitize(&mut task.status);
     for name in store.cluster_volumes_of(&task.clone()) {
-        let copies = store.current_copies(store.volume(name)?);
+        let copies = current_copies(store, store.volume(name)?);
         let [(holder, copy)] = copies[..] else { return None };
-        let stamp = copy.stamp.filter(|stamp| holder.id == node && held.stamps.get(name) == Some(stamp))?;
+        let stamp = copy
+            .stamp
+            .filter(|stamp| holder.id == node && held.stamps.get(name) == Some(stamp))?;
         task.stamps.insert(name.clone(), stamp);
     }
     let node = store.node(node)?;
@@ -193,14 +219,18 @@ fn adopted(store: &Store, node: NodeId, held: &HeldTask, taken: &BTreeSet<Endpoi
 
 /// Returns the service of `held` if its replicas must not run twice.
 fn at_most_once<'s>(store: &'s Store, held: &HeldTask) -> Option<&'s Arc<Service>> {
-    store.service(held.service).filter(|service| service.spec.labels.parsed().at_most_once)
+    store
+        .service(held.service)
+        .filter(|service| service.spec.labels.parsed().at_most_once)
 }
 
 /// Returns a retired task that stands for `held`, which cannot be adopted, so that its replica waits for it to stop. It
 /// has only the image of the service's spec, because the node's report may be spoofed.
 fn twin(store: &Store, node: NodeId, held: &HeldTask) -> Option<Task> {
     let service = at_most_once(store, held)?;
-    let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
+    let ServiceMode::Replicated { replicas } = service.spec.mode else {
+        return None;
+    };
     let is_known = |other: &Arc<Task>| other.node == Some(node) && !other.status.state.is_final();
     if held.status.state.is_final()
         || !(1..=replicas).contains(&held.slot)
@@ -210,7 +240,10 @@ fn twin(store: &Store, node: NodeId, held: &HeldTask) -> Option<Task> {
         return None;
     }
     let mut spec = service.spec.task.clone();
-    spec.container = ContainerSpec { image: spec.container.image, ..ContainerSpec::default() };
+    spec.container = ContainerSpec {
+        image: spec.container.image,
+        ..ContainerSpec::default()
+    };
     spec.networks.clear();
     let mut task = Task {
         id: held.id,
@@ -232,8 +265,9 @@ fn has_free_slot(store: &Store, service: &Service, task: &Task) -> bool {
         ServiceMode::Global => 1,
         _ => 0,
     };
-    let here =
-        store.service_tasks(service.id).filter(|other| other.node == task.node && other.may_be_running());
+    let here = store
+        .service_tasks(service.id)
+        .filter(|other| other.node == task.node && other.may_be_running());
     here.count() < limit
 }
 
@@ -242,7 +276,9 @@ fn has_free_endpoints(store: &Store, task: &Task, taken: &BTreeSet<EndpointId>) 
     let is_free = |endpoint: &TaskEndpoint| {
         endpoint.id < store.next_endpoint()
             && !taken.contains(&endpoint.id)
-            && store.network(endpoint.network).is_some_and(|it| it.subnet.contains(&endpoint.address))
+            && store
+                .network(endpoint.network)
+                .is_some_and(|it| it.subnet.contains(&endpoint.address))
             && store.address_owner(endpoint.network, endpoint.address).is_none()
     };
     let ids: BTreeSet<_> = task.endpoints.iter().map(|endpoint| endpoint.id).collect();

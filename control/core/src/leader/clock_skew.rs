@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::draft::Draft;
-use crate::id::TaskId;
-use crate::object::Task;
+use mesh_model::id::TaskId;
+use mesh_model::object::Task;
+use mesh_model::time::{CLOCK_TOLERANCE, Timestamp};
+
+use crate::leader::draft::Draft;
 use crate::store::{Change, Delta, Store};
-use crate::time::{CLOCK_TOLERANCE, Timestamp};
 
 /// The tasks that are queued for correction because clock skew has put their `updated_at` timestamp in the future.
 #[derive(Debug)]
@@ -18,7 +19,13 @@ pub(super) struct SkewedTasks(BTreeSet<TaskId>);
 
 impl SkewedTasks {
     pub(super) fn new(store: &Store, now: Timestamp) -> Self {
-        Self(store.tasks().filter(|task| is_skewed(task, now)).map(|task| task.id).collect())
+        Self(
+            store
+                .tasks()
+                .filter(|task| is_skewed(task, now))
+                .map(|task| task.id)
+                .collect(),
+        )
     }
 
     /// Queues a newly committed task for correction if its timestamp lies in the future. This happens when the write
@@ -44,7 +51,9 @@ impl SkewedTasks {
         while !draft.is_full()
             && let Some(id) = self.0.pop_first()
         {
-            let Some(task) = draft.base().task(id) else { continue };
+            let Some(task) = draft.base().task(id) else {
+                continue;
+            };
             let skew = task.meta.updated_at.since(draft.now());
             draft.put_task(Task {
                 start_at: task.start_at - skew,

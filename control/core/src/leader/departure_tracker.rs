@@ -12,13 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::id::{NetworkId, NodeId, TaskId};
+use mesh_model::object::{Node, Task, TaskDeparture};
+use mesh_model::time::Timestamp;
+
 use super::rate_limiter::RateLimiter;
-use crate::dispatch::{Convergence, Dispatcher};
-use crate::draft::Draft;
-use crate::id::{NetworkId, NodeId, TaskId};
-use crate::object::{Node, Task, TaskDeparture};
+use crate::leader::dispatch::{Convergence, Dispatcher};
+use crate::leader::draft::Draft;
 use crate::store::{Change, Delta, Store};
-use crate::time::Timestamp;
 
 /// Maximum time that the leader waits for a node to remove a stopping task from its load balancers. A node that misses
 /// this deadline is not waited for again until it has caught up with the Raft log.
@@ -82,11 +83,15 @@ impl DepartureTracker {
     ///
     /// Call this after recording the node's applied log index in `convergence`.
     pub(super) fn applied(&mut self, store: &Store, convergence: &Convergence, node: NodeId) {
-        let Some(last) = convergence.applied(node) else { return };
+        let Some(last) = convergence.applied(node) else {
+            return;
+        };
         if self.unresponsive.get(&node).is_some_and(|index| *index <= last) {
             self.unresponsive.remove(&node);
         }
-        let Some(waiting) = self.waits_by_node.get(&node) else { return };
+        let Some(waiting) = self.waits_by_node.get(&node) else {
+            return;
+        };
         let done: Vec<Key> = waiting.range(..=(last, u64::MAX)).copied().collect();
         for key in done {
             self.release(store, node, key);
@@ -145,7 +150,11 @@ impl DepartureTracker {
         for (networks, tasks) in leaving {
             let key = (store.index(), self.next_sequence);
             self.next_sequence += 1;
-            let sends = |node: NodeId| networks.iter().any(|it| dispatcher.forwards_for(store, node, *it));
+            let sends = |node: NodeId| {
+                networks
+                    .iter()
+                    .any(|it| dispatcher.forwards_for(store, node, *it))
+            };
             let convergence = dispatcher.convergence();
             let late =
                 |node: &&Arc<Node>| self.must_wait_for(convergence, node, key.0, now) && sends(node.id);
@@ -153,7 +162,14 @@ impl DepartureTracker {
             for node in &nodes {
                 self.waits_by_node.entry(*node).or_default().insert(key);
             }
-            self.waits.insert(key, Wait { tasks, nodes, until: now + DEREGISTER_WITHIN });
+            self.waits.insert(
+                key,
+                Wait {
+                    tasks,
+                    nodes,
+                    until: now + DEREGISTER_WITHIN,
+                },
+            );
             self.finish(store, key);
         }
     }
@@ -163,7 +179,9 @@ impl DepartureTracker {
     /// timed out too often.
     fn must_wait_for(&self, convergence: &Convergence, node: &Node, index: u64, now: Timestamp) -> bool {
         let is_up = !node.status.state.is_down_or_left();
-        let late = convergence.applied(node.id).map_or(is_up, |applied| applied < index);
+        let late = convergence
+            .applied(node.id)
+            .map_or(is_up, |applied| applied < index);
         late && !self.unresponsive.contains_key(&node.id) && self.timeout_limiter.next(node.id) <= now
     }
 
@@ -235,7 +253,10 @@ impl DepartureTracker {
                 && let Some(departure) = task.departure
             {
                 draft.put_task(Task {
-                    departure: Some(TaskDeparture { deregistered: true, ..departure }),
+                    departure: Some(TaskDeparture {
+                        deregistered: true,
+                        ..departure
+                    }),
                     ..Task::clone(&task)
                 });
             }

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::assignment::{AssignmentDigest, AssignmentUpdate, HeldTask};
-use crate::id::{NodeId, SessionId, TaskId};
-use crate::object::{NodeDescription, TaskStatus};
-use crate::refusal::Refusal;
+use mesh_model::assignment::{AssignmentDigest, AssignmentUpdate, HeldTask};
+use mesh_model::id::{NodeId, SessionId, TaskId};
+use mesh_model::object::{NodeDescription, TaskStatus};
+use mesh_model::time::Timestamp;
+
+use crate::command::refusal::Refusal;
 use crate::store::{Change, Key, Transaction};
-use crate::time::Timestamp;
 
 /// An input to [`Leader::step`](super::Leader::step).
 #[derive(Debug, Clone, PartialEq)]
@@ -91,7 +92,11 @@ pub enum Event {
     },
     /// The node has applied the given `version` of its assignments to its network and its DNS table. This event also
     /// counts as a heartbeat.
-    Applied { node: NodeId, session: SessionId, version: u64 },
+    Applied {
+        node: NodeId,
+        session: SessionId,
+        version: u64,
+    },
     /// The node's daemon is about to restart and will leave its tasks running.
     RestartAnnounced { node: NodeId, session: SessionId },
 }
@@ -159,6 +164,9 @@ pub struct Source {
 
 impl Source {
     pub fn direct(addr: IpAddr) -> Self {
-        Self { addr, is_direct: true }
+        Self {
+            addr,
+            is_direct: true,
+        }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use mesh_model::time::Timestamp;
+
 use crate::store::Object;
-use crate::time::Timestamp;
 
 /// Delay before the leader retries a batch of transactions that failed to commit. The delay ends early if the store
 /// changes.
@@ -26,7 +27,12 @@ pub(super) struct InFlight {
 
 impl InFlight {
     pub(super) fn begin(&mut self, base: u64, transactions: usize, touched: Vec<Object>) {
-        *self = Self { waiting: transactions, base, touched, ..Self::default() };
+        *self = Self {
+            waiting: transactions,
+            base,
+            touched,
+            ..Self::default()
+        };
     }
 
     /// Records the outcome of one transaction in the batch that the leader has proposed to Raft. `index` is the
@@ -53,7 +59,10 @@ impl InFlight {
     /// Returns whether the leader may build the next batch of transactions. `index` is the last Raft log index that the
     /// store has applied. Clears the retry backoff if it has ended.
     pub(super) fn is_done(&mut self, index: u64, now: Timestamp) -> bool {
-        if self.backoff.is_some_and(|(stale, until)| index > stale || now >= until) {
+        if self
+            .backoff
+            .is_some_and(|(stale, until)| index > stale || now >= until)
+        {
             self.backoff = None;
         }
         self.is_idle() && index >= self.until

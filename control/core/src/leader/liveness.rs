@@ -21,16 +21,17 @@ mod explanation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesh_model::id::{NodeId, SessionId};
+use mesh_model::object::{Node, NodeState, Silence};
+use mesh_model::spec::{Availability, HEARTBEATS_MISSED};
+use mesh_model::time::Timestamp;
+
 use super::rate_limiter::RateLimiter;
 use super::reachability::{REACHABLE_DELAY_FACTOR, ReachabilityReports};
 use super::registration::Registration;
 use crate::command::RESTORE_GRACE;
-use crate::draft::Draft;
-use crate::id::{NodeId, SessionId};
-use crate::object::{Node, NodeState, Silence};
-use crate::spec::{Availability, HEARTBEATS_MISSED};
+use crate::leader::draft::Draft;
 use crate::store::{Change, Delta, Store};
-use crate::time::Timestamp;
 
 /// Minimum time that nodes get to connect to a new leader before they are marked down.
 pub(super) const TAKEOVER_GRACE: Duration = Duration::from_secs(5);
@@ -116,7 +117,11 @@ impl Session {
     /// Returns `Ready`, or `Unknown` if the node is unschedulable. An `Unknown` node keeps its tasks but gets no new
     /// ones.
     fn state(&self) -> NodeState {
-        if self.unschedulable_reason.is_empty() { NodeState::Ready } else { NodeState::Unknown }
+        if self.unschedulable_reason.is_empty() {
+            NodeState::Ready
+        } else {
+            NodeState::Unknown
+        }
     }
 }
 
@@ -155,9 +160,17 @@ impl Liveness {
             // After a restore from a backup, nodes are `Unknown` until they connect. Allow such a node a deadline of up
             // to `RESTORE_GRACE`.
             let is_unknown = node.status.state == NodeState::Unknown;
-            let latest = if is_unknown { latest.max(now + RESTORE_GRACE) } else { latest };
+            let latest = if is_unknown {
+                latest.max(now + RESTORE_GRACE)
+            } else {
+                latest
+            };
             let is_widespread = node.status.silence == Silence::Widespread;
-            let latest = if is_widespread { latest.max(now + BOOT_GRACE) } else { latest };
+            let latest = if is_widespread {
+                latest.max(now + BOOT_GRACE)
+            } else {
+                latest
+            };
             if is_widespread {
                 liveness.expect_return(node.id, latest);
             }
@@ -166,13 +179,20 @@ impl Liveness {
             if !node.status.state.is_down_or_left() {
                 liveness.set_deadline(node.id, at.map_or(until, |at| at.max(until)), now);
             } else if let Some(at) = at {
-                let deadline = Deadline { down_at: until, last_seen: at - liveness.replace_after };
+                let deadline = Deadline {
+                    down_at: until,
+                    last_seen: at - liveness.replace_after,
+                };
                 liveness.silent.insert(node.id, deadline);
                 liveness.changed.insert(node.id);
             } else if node.status.state == NodeState::Down {
-                liveness
-                    .silent
-                    .insert(node.id, Deadline { down_at: Timestamp::ZERO, last_seen: Timestamp::ZERO });
+                liveness.silent.insert(
+                    node.id,
+                    Deadline {
+                        down_at: Timestamp::ZERO,
+                        last_seen: Timestamp::ZERO,
+                    },
+                );
             }
         }
         liveness
@@ -194,7 +214,9 @@ impl Liveness {
 
     /// Returns the heartbeat timeout: three intervals, plus a tenth of an interval for network delay.
     fn grace(&self) -> Duration {
-        self.heartbeat.saturating_mul(HEARTBEATS_MISSED).saturating_add(self.heartbeat / 10)
+        self.heartbeat
+            .saturating_mul(HEARTBEATS_MISSED)
+            .saturating_add(self.heartbeat / 10)
     }
 
     /// Sets the heartbeat deadline of `node` to `down_at`, the time at which the node is to be marked down. Records
@@ -220,10 +242,17 @@ impl Liveness {
             return;
         }
         let until = now + self.grace();
-        let late: Vec<_> =
-            self.by_time.range(..(until, NodeId::from_bits(0))).map(|(_, node)| *node).collect();
+        let late: Vec<_> = self
+            .by_time
+            .range(..(until, NodeId::from_bits(0)))
+            .map(|(_, node)| *node)
+            .collect();
         for node in late {
-            self.set_deadline(node, until, self.deadlines.get(&node).map_or(now, |it| it.last_seen.max(now)));
+            self.set_deadline(
+                node,
+                until,
+                self.deadlines.get(&node).map_or(now, |it| it.last_seen.max(now)),
+            );
         }
         for (node, deadline) in &mut self.silent {
             if deadline.replace_at(self.reachability.replace_delay(*node, self.replace_after))
@@ -255,11 +284,19 @@ impl Liveness {
         self.restarting.remove(&node);
         self.booting.remove(&node);
         let before = self.sessions.get(&node).filter(|session| session.id == id);
-        let unschedulable_reason =
-            before.map(|session| session.unschedulable_reason.clone()).unwrap_or_default();
+        let unschedulable_reason = before
+            .map(|session| session.unschedulable_reason.clone())
+            .unwrap_or_default();
         let has_reported = before.is_some_and(|session| session.has_reported);
-        let old =
-            self.sessions.insert(node, Session { id, registration, unschedulable_reason, has_reported });
+        let old = self.sessions.insert(
+            node,
+            Session {
+                id,
+                registration,
+                unschedulable_reason,
+                has_reported,
+            },
+        );
         if !self.is_isolated(store, node) {
             self.set_deadline(node, now + self.grace(), now);
         }
@@ -269,7 +306,10 @@ impl Liveness {
     /// Returns the reason why the data path address that `node` reported is unusable. Returns `None` if the address is
     /// usable or the node has no session.
     fn data_path_problem(&self, store: &Store, node: NodeId) -> Option<String> {
-        self.sessions.get(&node)?.registration.data_path_problem(store, store.node(node)?)
+        self.sessions
+            .get(&node)?
+            .registration
+            .data_path_problem(store, store.node(node)?)
     }
 
     /// Returns whether `node` has no usable data path address, while at least half of the connected active nodes still
@@ -279,7 +319,11 @@ impl Liveness {
         if self.data_path_problem(store, node).is_none() {
             return false;
         }
-        let is_active = |id| store.node(id).is_some_and(|it| it.spec.availability == Availability::Active);
+        let is_active = |id| {
+            store
+                .node(id)
+                .is_some_and(|it| it.spec.availability == Availability::Active)
+        };
         let (mut active, mut working) = (0, 0);
         for (id, session) in self.sessions.iter().filter(|(id, _)| is_active(**id)) {
             active += 1;
@@ -304,13 +348,19 @@ impl Liveness {
         id: SessionId,
         now: Timestamp,
     ) -> bool {
-        let Some(session) = self.sessions.get(&node).filter(|session| session.id == id) else { return false };
+        let Some(session) = self.sessions.get(&node).filter(|session| session.id == id) else {
+            return false;
+        };
         if self.is_isolated(store, node) {
             return true;
         }
         let (mut until, state) = (now + self.grace(), session.state());
         if self.restarting.contains(&node) {
-            until = until.max(self.deadlines.get(&node).map_or(until, |deadline| deadline.down_at));
+            until = until.max(
+                self.deadlines
+                    .get(&node)
+                    .map_or(until, |deadline| deadline.down_at),
+            );
         }
         self.set_deadline(node, until, now);
         if store.node(node).is_some_and(|node| node.status.state != state) {
@@ -380,11 +430,20 @@ impl Liveness {
                 (self.heartbeat, self.replace_after) = (heartbeat(store), replace_after(store));
                 self.changed.extend(self.silent.keys());
             }
-            Change::Node(Delta { old: Some(old), new: None }) => return self.forget(old.id),
-            Change::Node(Delta { old: Some(old), new: Some(new) }) if has_left(new) && !has_left(old) => {
+            Change::Node(Delta {
+                old: Some(old),
+                new: None,
+            }) => return self.forget(old.id),
+            Change::Node(Delta {
+                old: Some(old),
+                new: Some(new),
+            }) if has_left(new) && !has_left(old) => {
                 return self.forget(new.id);
             }
-            Change::Node(Delta { old: None, new: Some(new) }) if !self.deadlines.contains_key(&new.id) => {
+            Change::Node(Delta {
+                old: None,
+                new: Some(new),
+            }) if !self.deadlines.contains_key(&new.id) => {
                 self.set_deadline(new.id, now + self.grace().max(TAKEOVER_GRACE), now);
             }
             _ => {}
@@ -399,7 +458,12 @@ impl Liveness {
         fn claims(node: &Node) -> impl PartialEq + '_ {
             let status = &node.status;
             let away = (status.state.is_down_or_left(), has_left(node));
-            (&node.description.hostname, status.addr, status.data_path_addr, away)
+            (
+                &node.description.hostname,
+                status.addr,
+                status.data_path_addr,
+                away,
+            )
         }
         self.recheck_claims |= new.is_none_or(|new| claims(new) != claims(old));
         if new.is_some_and(|new| (&new.description, &new.status) != (&old.description, &old.status)) {
@@ -445,14 +509,20 @@ impl Liveness {
             self.changed.extend(self.silent.keys());
         }
         let writes = &self.writes;
-        self.changed.extend(self.postponed.extract_if(.., |node| writes.next(*node) <= now));
+        self.changed
+            .extend(self.postponed.extract_if(.., |node| writes.next(*node) <= now));
     }
 
     /// Returns the next time at which a heartbeat deadline expires or the rate limiter allows a postponed node update.
     pub(super) fn wake_at(&self) -> Option<Timestamp> {
         let silence = self.by_time.first().map(|(at, _)| *at + Duration::from_nanos(1));
         let write = self.postponed.iter().map(|node| self.writes.next(*node)).min();
-        silence.into_iter().chain(write).chain(self.informed_at).chain(self.lost_together_until).min()
+        silence
+            .into_iter()
+            .chain(write)
+            .chain(self.informed_at)
+            .chain(self.lost_together_until)
+            .min()
     }
 
     /// Marks `node` as changed, so that `plan` adds its state to the next batch of store writes. Used when the node's
@@ -473,7 +543,9 @@ impl Liveness {
                 self.changed.insert(id);
                 continue;
             }
-            let Some(known) = draft.store().node(id) else { continue };
+            let Some(known) = draft.store().node(id) else {
+                continue;
+            };
             let mut node = self.observed_node(draft.store(), Node::clone(known), last_planned_at);
             node.status.silence = self.explain_silence(&node);
             // Postpone the write if this node has exceeded its rate limit for store writes. A write that marks the node
@@ -496,7 +568,10 @@ impl Liveness {
         let replace_at = deadline.map(|deadline| deadline.replace_at(replace_delay_for_node));
         // If the node has announced a restart, persist the time by which it must reconnect, so that a new leader also
         // waits until then.
-        let restarts = self.deadlines.get(&node.id).filter(|_| self.restarting.contains(&node.id));
+        let restarts = self
+            .deadlines
+            .get(&node.id)
+            .filter(|_| self.restarting.contains(&node.id));
         let restarted_by = restarts.map(|deadline| deadline.down_at);
         match self.sessions.get(&node.id) {
             // The orchestrator would otherwise trust the statuses from before the outage, and give up replacements.
@@ -504,8 +579,9 @@ impl Liveness {
             Some(session) if is_alive => {
                 let unschedulable_reason =
                     Some(session.unschedulable_reason.clone()).filter(|reason| !reason.is_empty());
-                let problems =
-                    unschedulable_reason.into_iter().chain(session.registration.apply(store, &mut node));
+                let problems = unschedulable_reason
+                    .into_iter()
+                    .chain(session.registration.apply(store, &mut node));
                 node.status.message = problems.collect::<Vec<_>>().join("; ");
                 node.status.state = session.state();
                 node.status.replace_at = restarted_by;
@@ -519,8 +595,9 @@ impl Liveness {
             None if is_alive && !node.status.state.is_down_or_left() => node.status.replace_at = restarted_by,
             _ if !is_alive && !node.status.state.is_down_or_left() => {
                 node.status.state = NodeState::Down;
-                node.status.message =
-                    self.data_path_problem(store, node.id).unwrap_or_else(|| "heartbeat failure".to_owned());
+                node.status.message = self
+                    .data_path_problem(store, node.id)
+                    .unwrap_or_else(|| "heartbeat failure".to_owned());
                 node.status.replace_at = replace_at;
             }
             // The node is down, but its tasks have not been replaced yet. Update the deadline for replacing them. The
@@ -551,11 +628,16 @@ fn has_left(node: &Node) -> bool {
 }
 
 fn heartbeat(store: &Store) -> Duration {
-    store.cluster().map_or(crate::spec::ClusterSpec::default().heartbeat, |cluster| cluster.spec.heartbeat)
+    store
+        .cluster()
+        .map_or(mesh_model::spec::ClusterSpec::default().heartbeat, |cluster| {
+            cluster.spec.heartbeat
+        })
 }
 
 fn replace_after(store: &Store) -> Duration {
-    store
-        .cluster()
-        .map_or(crate::spec::ClusterSpec::default().replace_after, |cluster| cluster.spec.replace_after)
+    store.cluster().map_or(
+        mesh_model::spec::ClusterSpec::default().replace_after,
+        |cluster| cluster.spec.replace_after,
+    )
 }

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::draft::{Draft, with_state};
-use crate::id::NodeId;
-use crate::object::{Node, NodeState, Task, TaskState};
+use mesh_model::id::NodeId;
+use mesh_model::object::{Node, NodeState, Task, TaskState};
+use mesh_model::time::Timestamp;
+
+use crate::leader::draft::{Draft, with_state};
 use crate::store::{Change, Delta, Store};
-use crate::time::Timestamp;
 
 /// Time that a node may be down before its tasks are marked as orphaned.
 pub(super) const ORPHAN_AFTER: Duration = Duration::from_hours(24);
@@ -42,7 +43,10 @@ impl Orphans {
     pub(super) fn observe(&mut self, change: &Change, now: Timestamp) {
         match change {
             Change::Node(Delta { new: Some(node), .. }) => self.update_deadline(node, now),
-            Change::Node(Delta { old: Some(node), new: None }) => {
+            Change::Node(Delta {
+                old: Some(node),
+                new: None,
+            }) => {
                 self.due.insert(node.id, Timestamp::ZERO);
             }
             Change::Task(Delta { new: Some(task), .. }) if !task.should_run() => {
@@ -57,7 +61,9 @@ impl Orphans {
         match node.status.state {
             NodeState::Down => {
                 let due = node.meta.updated_at.min(now) + ORPHAN_AFTER;
-                self.due.entry(node.id).or_insert(due.max(now + MIN_OBSERVED_DOWNTIME));
+                self.due
+                    .entry(node.id)
+                    .or_insert(due.max(now + MIN_OBSERVED_DOWNTIME));
             }
             NodeState::Disconnected => {
                 self.due.insert(node.id, Timestamp::ZERO);
@@ -79,8 +85,12 @@ impl Orphans {
     ///
     /// Skips the tasks that are [awaited](is_awaited).
     pub(super) fn plan(&mut self, draft: &mut Draft<'_>) {
-        let due: Vec<_> =
-            self.due.iter().filter(|(_, at)| **at <= draft.now()).map(|(node, _)| *node).collect();
+        let due: Vec<_> = self
+            .due
+            .iter()
+            .filter(|(_, at)| **at <= draft.now())
+            .map(|(node, _)| *node)
+            .collect();
         for node in due {
             let orphans_in = |store: &Store| -> Vec<_> {
                 let is_orphan = |task: &&Arc<Task>| !task.status.state.is_final() && !is_awaited(store, task);
@@ -90,7 +100,11 @@ impl Orphans {
             // decision, because the transaction `draft` may fail to commit.
             if orphans_in(draft.base()).is_empty() {
                 self.due.remove(&node);
-                if draft.base().node_tasks(node).any(|task| is_awaited(draft.base(), task)) {
+                if draft
+                    .base()
+                    .node_tasks(node)
+                    .any(|task| is_awaited(draft.base(), task))
+                {
                     self.waited_for.insert(node);
                 }
             }
@@ -99,7 +113,13 @@ impl Orphans {
                     return;
                 }
                 let err = "node left, was removed or has been down for 24 hours";
-                draft.put_task(with_state(&task, TaskState::Orphaned, "orphaned", err, draft.now()));
+                draft.put_task(with_state(
+                    &task,
+                    TaskState::Orphaned,
+                    "orphaned",
+                    err,
+                    draft.now(),
+                ));
             }
         }
     }
@@ -108,8 +128,9 @@ impl Orphans {
 /// Returns whether the task's node is only down, and the task either should run or must be known to have ended.
 fn is_awaited(store: &Store, task: &Task) -> bool {
     let service = store.service(task.service);
-    let at_most_once =
-        service.map_or(task.restart_labels.at_most_once, |it| it.spec.labels.parsed().at_most_once);
+    let at_most_once = service.map_or(task.restart_labels.at_most_once, |it| {
+        it.spec.labels.parsed().at_most_once
+    });
     !task.status.state.is_final()
         && (task.should_run() || at_most_once)
         && task.node.and_then(|node| store.member(node)).is_some()

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::id::NodeId;
-use crate::time::Timestamp;
+use mesh_model::id::NodeId;
+use mesh_model::time::Timestamp;
 
 /// A rate limiter with one token bucket per node.
 #[derive(Debug)]
@@ -18,14 +18,20 @@ pub(super) struct RateLimiter {
 impl RateLimiter {
     /// Creates a limiter whose buckets hold `burst` tokens and regain one token every `refill_interval`.
     pub(super) fn new(burst: u32, refill_interval: Duration) -> Self {
-        Self { burst, refill_interval, full_at: BTreeMap::new() }
+        Self {
+            burst,
+            refill_interval,
+            full_at: BTreeMap::new(),
+        }
     }
 
     /// Returns the earliest time at which the token bucket of `node` contains a token. If that time has already come, a
     /// token is available now.
     pub(super) fn next(&self, node: NodeId) -> Timestamp {
         let others = self.refill_interval * self.burst.saturating_sub(1);
-        self.full_at.get(&node).map_or(Timestamp::ZERO, |full_at| *full_at - others)
+        self.full_at
+            .get(&node)
+            .map_or(Timestamp::ZERO, |full_at| *full_at - others)
     }
 
     /// Takes one token from the node's bucket. If the bucket is empty, the token is borrowed from a future refill.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::id::NodeId;
+use mesh_model::id::NodeId;
 
 /// Multiplier for the task replacement delay. When a node stops sending heartbeats, the leader waits before replacing
 /// the node's tasks. The wait is this many times longer while a peer can still reach the node.
@@ -26,7 +26,10 @@ impl ReachabilityReports {
     /// ignored. A flapping reporter therefore cannot cause unlimited writes to the store.
     pub(super) fn record(&mut self, reporter: NodeId, silent: NodeId, reaches: bool) -> bool {
         let reports = self.0.entry(silent).or_default();
-        let is_change = matches!((reports.get(&reporter), reaches), (None, true) | (Some(true), false));
+        let is_change = matches!(
+            (reports.get(&reporter), reaches),
+            (None, true) | (Some(true), false)
+        );
         if is_change {
             reports.insert(reporter, reaches);
         }
@@ -49,11 +52,17 @@ impl ReachabilityReports {
     /// Returns the time without a heartbeat after which the tasks of `node` are replaced. This is `usual`, or three
     /// times `usual` if a peer can still reach the node.
     pub(super) fn replace_delay(&self, node: NodeId, usual: Duration) -> Duration {
-        if self.is_reached(node) { usual.saturating_mul(REACHABLE_DELAY_FACTOR) } else { usual }
+        if self.is_reached(node) {
+            usual.saturating_mul(REACHABLE_DELAY_FACTOR)
+        } else {
+            usual
+        }
     }
 
     /// Returns whether a peer can still reach `node`.
     pub(super) fn is_reached(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|reports| reports.values().any(|reaches| *reaches))
+        self.0
+            .get(&node)
+            .is_some_and(|reports| reports.values().any(|reaches| *reaches))
     }
 }

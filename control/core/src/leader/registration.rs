@@ -7,13 +7,14 @@
 
 use std::net::IpAddr;
 
+use mesh_model::object::{Node, NodeDescription, VolumeReport};
+
 use super::event::Source;
+use crate::command::refusal::Refusal;
 use crate::command::{
     check_data_path_as_number, check_description, check_host_addresses, other_node_with_hostname,
     truncate_description, tunnel,
 };
-use crate::object::{Node, NodeDescription, VolumeReport};
-use crate::refusal::Refusal;
 use crate::store::Store;
 
 /// The description and addresses that a node reports when it opens a session.
@@ -51,15 +52,27 @@ impl Registration {
         let truncation_warning = truncate_description(&mut description);
         check_description(&description)?;
         description.versions.check(store.cluster_version())?;
-        Ok(Self { description, volumes, addr, data_path_addr, source, nat_addr, truncation_warning })
+        Ok(Self {
+            description,
+            volumes,
+            addr,
+            data_path_addr,
+            source,
+            nat_addr,
+            truncation_warning,
+        })
     }
 
     /// Copies the reported description and addresses into `node`, except for values that are invalid or belong to
     /// another node. Returns a warning for each value that was rejected or truncated.
     pub(super) fn apply(&self, store: &Store, node: &mut Node) -> Vec<String> {
         let mut warnings = Vec::new();
-        let NodeDescription { hostname: last, volumes, addresses, .. } =
-            std::mem::replace(&mut node.description, self.description.clone());
+        let NodeDescription {
+            hostname: last,
+            volumes,
+            addresses,
+            ..
+        } = std::mem::replace(&mut node.description, self.description.clone());
         node.description.volumes = self.volumes.clone().unwrap_or(volumes);
         if node.description.addresses.is_empty() {
             // An agent reports no addresses if it has failed to list them.
@@ -96,9 +109,15 @@ impl Registration {
         }
         let can_have_number = node.status.assigned_number.is_some() || tunnel::assigns_numbers(store);
         let checked = check_host_addresses(known, reported).and_then(|()| {
-            if can_have_number { Ok(()) } else { check_data_path_as_number(store, node.id, reported) }
+            if can_have_number {
+                Ok(())
+            } else {
+                check_data_path_as_number(store, node.id, reported)
+            }
         });
-        checked.err().map(|refusal| format!("{refusal}; keeping the node's previous addresses"))
+        checked
+            .err()
+            .map(|refusal| format!("{refusal}; keeping the node's previous addresses"))
     }
 
     /// Records whether `node` is behind NAT, and assigns it a number if its data path address cannot serve as one.
@@ -122,7 +141,9 @@ impl Registration {
     }
 
     fn apply_addresses(&self, store: &Store, node: &mut Node) -> Option<String> {
-        let Self { addr, data_path_addr, .. } = *self;
+        let Self {
+            addr, data_path_addr, ..
+        } = *self;
         if (addr, data_path_addr) == (node.status.addr, node.status.data_path_addr) {
             return None;
         }
@@ -136,7 +157,9 @@ impl Registration {
         if addr == node.status.addr {
             return None;
         }
-        let owner = store.nodes().find(|other| other.id != node.id && other.status.addr == addr);
+        let owner = store
+            .nodes()
+            .find(|other| other.id != node.id && other.status.addr == addr);
         if owner.is_none() {
             node.status.addr = addr;
         } else if let Some(number) = node.status.assigned_number {
@@ -150,5 +173,8 @@ impl Registration {
 
 /// Formats the warning for a hostname or address that already belongs to `owner`.
 fn conflict_warning(field: &str, claimed: &str, owner: &Node) -> String {
-    format!("{field} {claimed} is already used by node {}; keeping the previous value", owner.id)
+    format!(
+        "{field} {claimed} is already used by node {}; keeping the previous value",
+        owner.id
+    )
 }

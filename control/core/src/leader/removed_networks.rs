@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::draft::Draft;
-use crate::id::NetworkId;
+use mesh_model::id::NetworkId;
+
+use crate::leader::draft::Draft;
 use crate::store::{Change, Delta, Store};
 
 /// The networks that the user has removed, but that cannot be deleted yet because tasks are still attached.
@@ -18,23 +19,32 @@ pub(super) struct RemovedNetworks {
 impl RemovedNetworks {
     pub(super) fn new(store: &Store) -> Self {
         let waiting: BTreeSet<_> = store.removed_networks().map(|network| network.id).collect();
-        Self { changed: waiting.clone(), waiting }
+        Self {
+            changed: waiting.clone(),
+            waiting,
+        }
     }
 
     /// Updates the set of networks that await deletion, after a change to a network or task was committed.
     pub(super) fn observe(&mut self, change: &Change) {
         match change {
-            Change::Network(Delta { new: Some(network), .. }) if network.is_removed => {
+            Change::Network(Delta {
+                new: Some(network), ..
+            }) if network.is_removed => {
                 self.waiting.insert(network.id);
                 self.changed.insert(network.id);
             }
-            Change::Network(Delta { old: Some(network), new: None }) => {
+            Change::Network(Delta {
+                old: Some(network),
+                new: None,
+            }) => {
                 self.waiting.remove(&network.id);
                 self.changed.remove(&network.id);
             }
             Change::Task(Delta { old: Some(task), .. }) => {
                 let left = task.endpoints.iter().map(|endpoint| endpoint.network);
-                self.changed.extend(left.filter(|network| self.waiting.contains(network)));
+                self.changed
+                    .extend(left.filter(|network| self.waiting.contains(network)));
             }
             _ => {}
         }
@@ -59,7 +69,10 @@ impl RemovedNetworks {
             let base = draft.base();
             let is_unused =
                 base.network_tasks(id).next().is_none() && base.network_services(id).next().is_none();
-            if let Some(network) = base.network(id).filter(|network| network.is_removed && is_unused).cloned()
+            if let Some(network) = base
+                .network(id)
+                .filter(|network| network.is_removed && is_unused)
+                .cloned()
             {
                 draft.delete_network(&network);
             }

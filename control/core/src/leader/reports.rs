@@ -9,13 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use mesh_model::id::{NodeId, SessionId, TaskId};
+use mesh_model::object::{LISTENING_MAX, Task, TaskState, TaskStatus};
+use mesh_model::text::{MESSAGE_MAX, sanitize_text};
+use mesh_model::time::Timestamp;
+
 use super::rate_limiter::RateLimiter;
-use crate::draft::Draft;
-use crate::id::{NodeId, SessionId, TaskId};
-use crate::object::{LISTENING_MAX, Task, TaskState, TaskStatus};
+use crate::features::data::directory::with_directory_pin;
+use crate::leader::draft::Draft;
 use crate::store::{Change, Store};
-use crate::text::{MESSAGE_MAX, sanitize_text};
-use crate::time::Timestamp;
 
 /// Maximum length of a container ID, in ASCII letters and digits.
 const CONTAINER_ID_MAX: usize = 64;
@@ -90,8 +92,14 @@ impl StatusReports {
         let mut tasks = BTreeSet::new();
         for (id, mut status) in statuses {
             sanitize(&mut status);
-            let newer = self.waiting.get(&id).is_none_or(|(of, old)| *of != node || supersedes(&status, old));
-            let progress = store.task(id).is_some_and(|task| is_progress(task, node, &status));
+            // A node that has waited too long for the acknowledgement of a task's end restarts the task. The new run
+            // replaces that end, unless the end has been committed.
+            let newer = self.waiting.get(&id).is_none_or(|(of, old)| {
+                *of != node || supersedes(&status, old) || status.restarts() > old.restarts()
+            });
+            let progress = store
+                .task(id)
+                .is_some_and(|task| is_progress(task, node, &status));
             if newer && progress {
                 self.waiting.insert(id, (node, status));
                 self.postponed_until = None;
@@ -119,9 +127,16 @@ impl StatusReports {
     /// or obsolete.
     pub(super) fn observe(&mut self, store: &Store, change: &Change) {
         let Change::Task(delta) = change else { return };
-        let Some(id) = delta.new.as_ref().or(delta.old.as_ref()).map(|task| task.id) else { return };
-        let Some((node, status)) = self.waiting.get(&id) else { return };
-        if !store.task(id).is_some_and(|task| is_progress(task, *node, status)) {
+        let Some(id) = delta.new.as_ref().or(delta.old.as_ref()).map(|task| task.id) else {
+            return;
+        };
+        let Some((node, status)) = self.waiting.get(&id) else {
+            return;
+        };
+        if !store
+            .task(id)
+            .is_some_and(|task| is_progress(task, *node, status))
+        {
             self.ready.extend(self.sessions.get(node));
             self.waiting.remove(&id);
         }
@@ -132,10 +147,16 @@ impl StatusReports {
     pub(super) fn acknowledged(&mut self) -> Vec<(SessionId, u64)> {
         let mut acknowledged = Vec::new();
         for session in std::mem::take(&mut self.ready) {
-            let Some(open) = self.open.get_mut(&session) else { continue };
+            let Some(open) = self.open.get_mut(&session) else {
+                continue;
+            };
             let mut number = None;
             while let Some(report) = open.front_mut() {
-                while report.tasks.last().is_some_and(|id| !self.waiting.contains_key(id)) {
+                while report
+                    .tasks
+                    .last()
+                    .is_some_and(|id| !self.waiting.contains_key(id))
+                {
                     report.tasks.pop_last();
                 }
                 if !report.tasks.is_empty() {
@@ -168,7 +189,11 @@ impl StatusReports {
             if draft.is_full() {
                 return;
             }
-            if draft.store().task(*id).is_some_and(|task| task.status.state == status.state) {
+            if draft
+                .store()
+                .task(*id)
+                .is_some_and(|task| task.status.state == status.state)
+            {
                 let allowed_at = self.details.next(*node);
                 if allowed_at > draft.now() {
                     self.throttled.insert(*node);
@@ -186,15 +211,23 @@ impl StatusReports {
 }
 
 fn write(draft: &mut Draft<'_>, id: TaskId, status: &TaskStatus) {
-    if let Some(task) = draft.store().task(id).filter(|task| supersedes(status, &task.status)) {
+    if let Some(task) = draft
+        .store()
+        .task(id)
+        .filter(|task| supersedes(status, &task.status))
+    {
         let runs = Some(draft.now()).filter(|_| status.state == TaskState::Running);
         let running_at = task.running_at.or(runs);
         let unrecorded_restarts = status.restarts().saturating_sub(task.status.restarts());
-        let mut task = Task { status: status.clone(), running_at, ..Task::clone(task) };
+        let mut task = Task {
+            status: status.clone(),
+            running_at,
+            ..Task::clone(task)
+        };
         if unrecorded_restarts > 0 {
             task.restarts = task.restarts_after(unrecorded_restarts, draft.now());
         }
-        if let Some(service) = draft.store().with_directory_pin(&task) {
+        if let Some(service) = with_directory_pin(draft.store(), &task) {
             draft.put_service(service);
         }
         draft.put_task(task);
@@ -224,8 +257,9 @@ fn is_reported_by_agents(state: TaskState) -> bool {
 }
 
 /// Sanitises and truncates the messages in a task status, and clears an invalid container ID. This limits the size of
-/// the status, which is written to the Raft log whenever the task changes.
+/// the status, which is written to the Raft log whenever the task changes. Also converts the status of an older agent.
 pub(super) fn sanitize(status: &mut TaskStatus) {
+    status.convert_from_version_4();
     sanitize_text(&mut status.message, MESSAGE_MAX);
     sanitize_text(&mut status.err, MESSAGE_MAX);
     if let Some(container) = &mut status.container {
@@ -246,12 +280,22 @@ mod tests {
     fn unacknowledged_reports_of_session_are_bounded() {
         let mut cluster = VirtualCluster::new(1, 1);
         let service = cluster.create_service(service_spec("web", 1)).unwrap();
-        cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1).unwrap();
+        cluster
+            .run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1)
+            .unwrap();
         let task = cluster.store.service_tasks(service).next().unwrap();
         let (mut reports, session) = (StatusReports::default(), SessionId::from_bits(1));
         for number in 1..=1000_u64 {
-            let statuses = vec![(task.id, TaskStatus { message: number.to_string(), ..task.status.clone() })];
-            reports.add(&cluster.store, NodeId::from_bits(1), session, number, statuses).unwrap();
+            let statuses = vec![(
+                task.id,
+                TaskStatus {
+                    message: number.to_string(),
+                    ..task.status.clone()
+                },
+            )];
+            reports
+                .add(&cluster.store, NodeId::from_bits(1), session, number, statuses)
+                .unwrap();
         }
         assert_eq!(reports.open[&session].len(), OPEN_REPORTS_MAX);
         reports.waiting.clear();

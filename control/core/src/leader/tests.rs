@@ -15,13 +15,14 @@ mod task_departure;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mesh_model::assignment::AssignmentUpdate;
+use mesh_model::id::{NetworkId, TaskId};
+use mesh_model::object::{NodeState, Task, TaskState};
+use mesh_model::spec::{NetworkAttachment, ServiceMode};
+
 use super::liveness::{RESTART_GRACE, TAKEOVER_GRACE};
 use super::*;
-use crate::assignment::AssignmentUpdate;
 use crate::command;
-use crate::id::{NetworkId, TaskId};
-use crate::object::{NodeState, Task, TaskState};
-use crate::spec::{NetworkAttachment, ServiceMode};
 use crate::store::Transaction;
 use crate::testing::{
     Behaviour, Seeded, VirtualCluster, init_request, join_request, network_spec, service_spec,
@@ -43,7 +44,10 @@ fn state(cluster: &VirtualCluster, number: u128) -> NodeState {
 }
 
 fn attachment(network: NetworkId) -> NetworkAttachment {
-    NetworkAttachment { network, aliases: Vec::new() }
+    NetworkAttachment {
+        network,
+        aliases: Vec::new(),
+    }
 }
 
 /// Runs the cluster until node `number` is in state `wanted`. Returns the elapsed time, or `None` after 120 s.
@@ -85,12 +89,20 @@ fn settle(leader: &mut Leader, store: &mut Store, actions: Actions, now: Timesta
         let index = store.index() + 1;
         let settled = match store.apply(index, &transaction) {
             Ok(changes) => {
-                queue.extend(leader.step(Event::Committed { index, changes }, now, entropy).propose);
+                queue.extend(
+                    leader
+                        .step(Event::Committed { index, changes }, now, entropy)
+                        .propose,
+                );
                 Some(index)
             }
             Err(_) => None,
         };
-        queue.extend(leader.step(Event::ProposalDone { index: settled }, now, entropy).propose);
+        queue.extend(
+            leader
+                .step(Event::ProposalDone { index: settled }, now, entropy)
+                .propose,
+        );
     }
 }
 
@@ -124,9 +136,16 @@ fn leader_proposes_one_batch_of_writes_at_a_time() {
     let settled = leader.step(Event::ProposalDone { index: Some(index) }, now, &mut entropy);
     assert!(settled.propose.is_empty());
     let committed = leader.step(Event::Committed { index, changes }, now, &mut entropy);
-    assert_eq!(committed.propose.iter().map(|it| it.writes.len()).sum::<usize>(), 3);
+    assert_eq!(
+        committed.propose.iter().map(|it| it.writes.len()).sum::<usize>(),
+        3
+    );
     settle(&mut leader, &mut store, committed, now, &mut entropy);
-    assert_eq!(store.service_tasks(first).count(), 3, "no task should be created twice");
+    assert_eq!(
+        store.service_tasks(first).count(),
+        3,
+        "no task should be created twice"
+    );
     assert_eq!(leader.store().digest(), store.digest());
 }
 
@@ -140,7 +159,11 @@ fn uncommitted_tasks_are_discarded_when_their_service_is_removed() {
     commit(&mut leader, &mut store, &gone, now, &mut entropy);
     assert!(store.apply(store.index() + 1, &batch.propose[0]).is_err());
     let after = leader.step(Event::ProposalDone { index: None }, now, &mut entropy);
-    assert!(after.propose.is_empty(), "expected no proposals: {:?}", after.propose);
+    assert!(
+        after.propose.is_empty(),
+        "expected no proposals: {:?}",
+        after.propose
+    );
     settle(&mut leader, &mut store, after, now, &mut entropy);
     assert_eq!(store.task_count(), 0);
 }
@@ -171,7 +194,13 @@ fn missing_tasks_are_created_after_batch_is_only_partly_committed() {
     let (service, made) =
         command::create_service(&store, service_spec("web", 1200), now, &mut entropy).unwrap();
     let batch = commit(&mut leader, &mut store, &made, now, &mut entropy).propose;
-    assert_eq!(batch.iter().map(|transaction| transaction.writes.len()).collect::<Vec<_>>(), [500, 500, 200]);
+    assert_eq!(
+        batch
+            .iter()
+            .map(|transaction| transaction.writes.len())
+            .collect::<Vec<_>>(),
+        [500, 500, 200]
+    );
     let index = store.index() + 1;
     let changes = store.apply(index, &batch[1]).unwrap();
     leader.step(Event::ProposalDone { index: None }, now, &mut entropy);
@@ -205,7 +234,11 @@ fn leader_is_deterministic() {
         cluster.run_for(SOON);
         cluster.silence(node(3));
         cluster.run_for(secs(9));
-        cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 4 }).unwrap();
+        cluster
+            .update_service(service, |spec| {
+                spec.mode = ServiceMode::Replicated { replicas: 4 }
+            })
+            .unwrap();
         cluster.run_for(SOON);
         (cluster.store.digest(), cluster.applied)
     };
@@ -240,11 +273,17 @@ fn new_session_closes_previous_session() {
     let second = leader.step(opened(1, 8), now, &mut entropy);
     assert_eq!(second.close, [(SessionId::from_bits(7), SessionEnd::Replaced)]);
     assert_eq!(second.send.len(), 1);
-    let beat = |session| Event::Heartbeat { node: node(1), session: SessionId::from_bits(session) };
+    let beat = |session| Event::Heartbeat {
+        node: node(1),
+        session: SessionId::from_bits(session),
+    };
     let stale = leader.step(beat(7), now, &mut entropy);
     assert_eq!(stale.close, [(SessionId::from_bits(7), SessionEnd::Unknown)]);
     assert!(leader.step(beat(8), now, &mut entropy).close.is_empty());
-    let late = Event::SessionClosed { node: node(1), session: SessionId::from_bits(7) };
+    let late = Event::SessionClosed {
+        node: node(1),
+        session: SessionId::from_bits(7),
+    };
     leader.step(late, now, &mut entropy);
     assert!(
         leader.step(beat(8), now, &mut entropy).close.is_empty(),
@@ -260,27 +299,60 @@ fn session_is_refused_if_node_is_unknown_or_description_invalid() {
         (unknown_node.close, unknown_node.send),
         (vec![(SessionId::from_bits(9), SessionEnd::Removed)], vec![])
     );
-    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, source, held } =
-        opened(1, 8)
+    let Event::SessionOpened {
+        node,
+        session,
+        mut description,
+        addr,
+        data_path_addr,
+        source,
+        held,
+    } = opened(1, 8)
     else {
         unreachable!()
     };
     description.hostname.clear();
-    let invalid = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
+    let invalid = Event::SessionOpened {
+        node,
+        session,
+        description,
+        addr,
+        data_path_addr,
+        source,
+        held,
+    };
     let refused = leader.step(invalid, now, &mut entropy).close;
-    assert!(matches!(refused[..], [(_, SessionEnd::Description(_))]), "{refused:?}");
+    assert!(
+        matches!(refused[..], [(_, SessionEnd::Description(_))]),
+        "{refused:?}"
+    );
 }
 
 #[test]
 fn change_to_node_description_does_not_resend_task_assignments() {
     let (mut leader, mut store, mut entropy, now) = single_node_leader();
-    let Event::SessionOpened { node, session, mut description, addr, data_path_addr, source, held } =
-        opened(1, 7)
+    let Event::SessionOpened {
+        node,
+        session,
+        mut description,
+        addr,
+        data_path_addr,
+        source,
+        held,
+    } = opened(1, 7)
     else {
         unreachable!()
     };
     description.hostname = "renamed".to_owned();
-    let again = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
+    let again = Event::SessionOpened {
+        node,
+        session,
+        description,
+        addr,
+        data_path_addr,
+        source,
+        held,
+    };
     let actions = leader.step(again, now, &mut entropy);
     assert_eq!((actions.send.len(), actions.close.len()), (0, 0));
     settle(&mut leader, &mut store, actions, now, &mut entropy);
@@ -292,7 +364,10 @@ fn removed_node_does_not_reappear() {
     let mut cluster = VirtualCluster::new(2, 1);
     cluster.remove_node(node(2), true).unwrap();
     cluster.run_for(secs(10));
-    assert!(cluster.store.node(node(2)).is_none(), "the removed node must not reappear");
+    assert!(
+        cluster.store.node(node(2)).is_none(),
+        "the removed node must not reappear"
+    );
     cluster.check_assignments();
 }
 
@@ -305,7 +380,11 @@ fn node_description_is_written_only_when_changed() {
     let version = cluster.node(node(2)).meta.version;
     cluster.describe(node(2), |_| {});
     cluster.run_for(SOON);
-    assert_eq!(cluster.node(node(2)).meta.version, version, "an identical description must not be written");
+    assert_eq!(
+        cluster.node(node(2)).meta.version,
+        version,
+        "an identical description must not be written"
+    );
 }
 
 #[test]

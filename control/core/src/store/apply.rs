@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
+use mesh_model::content::Content;
+use mesh_model::object::{
+    Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet,
+};
+use mesh_model::spec::TaskSpec;
+use mesh_model::time::Timestamp;
+
 use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
-use crate::content::Content;
-use crate::object::{Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet};
-use crate::spec::TaskSpec;
-use crate::time::Timestamp;
 
 impl Store {
     /// Applies the transaction in log entry `index` and returns the resulting changes.
@@ -46,7 +49,10 @@ impl Store {
     /// allocators, and the IP addresses that stay reserved for a service after its tasks end.
     pub(crate) fn revert(&mut self, index: u64, changes: &[Change]) {
         fn reverse<T>(delta: &Delta<T>) -> Delta<T> {
-            Delta { old: delta.new.clone(), new: delta.old.clone() }
+            Delta {
+                old: delta.new.clone(),
+                new: delta.old.clone(),
+            }
         }
         self.index = index;
         for change in changes.iter().rev() {
@@ -77,11 +83,20 @@ impl Store {
         let key = object.key();
         let old = self.get(key);
         check_expectation(key, old.as_ref(), expect)?;
-        let made = Meta { created_version: index, created_at: at, ..Meta::default() };
+        let made = Meta {
+            created_version: index,
+            created_at: at,
+            ..Meta::default()
+        };
         let known = old.as_ref().map_or(made, Object::meta);
         let same_spec = old.as_ref().is_some_and(|old| old.has_same_spec(object));
         let spec_changed = if same_spec { known.spec_changed } else { index };
-        let meta = Meta { version: index, spec_changed, updated_at: at, ..known };
+        let meta = Meta {
+            version: index,
+            spec_changed,
+            updated_at: at,
+            ..known
+        };
         let change = self.change_to(object.clone(), meta);
         self.check_unique(&change)?;
         self.apply_change(change.clone());
@@ -92,25 +107,58 @@ impl Store {
         check_expectation(
             key,
             self.get(key).as_ref(),
-            if expect == Expect::New { Expect::Any } else { expect },
+            if expect == Expect::New {
+                Expect::Any
+            } else {
+                expect
+            },
         )?;
         let change = match key {
             Key::Cluster => return Err(Conflict::ClusterDeleted),
-            Key::Node(id) => Change::Node(Delta { old: self.nodes.get(&id).cloned(), new: None }),
-            Key::Network(id) => Change::Network(Delta { old: self.networks.get(&id).cloned(), new: None }),
-            Key::Service(id) => Change::Service(Delta { old: self.services.get(&id).cloned(), new: None }),
-            Key::Task(id) => Change::Task(Delta { old: self.tasks.get(&id).cloned(), new: None }),
-            Key::Secret(id) => Change::Secret(Delta { old: self.secrets.get(id).cloned(), new: None }),
-            Key::Config(id) => Change::Config(Delta { old: self.configs.get(id).cloned(), new: None }),
-            Key::VolumeSet(id) => Change::VolumeSet(Delta { old: self.volume_set(id).cloned(), new: None }),
-            Key::Certificate(key) => {
-                Change::Certificate(Delta { old: self.certificates.all.get(&key).cloned(), new: None })
-            }
-            Key::Revision(key) => {
-                Change::Revision(Delta { old: self.revisions.get(&key).cloned(), new: None })
-            }
-            Key::Backups => Change::Backups(Delta { old: self.backups.clone(), new: None }),
-            Key::Volume(key) => Change::Volume(Delta { old: self.volumes.get(&key).cloned(), new: None }),
+            Key::Node(id) => Change::Node(Delta {
+                old: self.nodes.get(&id).cloned(),
+                new: None,
+            }),
+            Key::Network(id) => Change::Network(Delta {
+                old: self.networks.get(&id).cloned(),
+                new: None,
+            }),
+            Key::Service(id) => Change::Service(Delta {
+                old: self.services.get(&id).cloned(),
+                new: None,
+            }),
+            Key::Task(id) => Change::Task(Delta {
+                old: self.tasks.get(&id).cloned(),
+                new: None,
+            }),
+            Key::Secret(id) => Change::Secret(Delta {
+                old: self.secrets.get(id).cloned(),
+                new: None,
+            }),
+            Key::Config(id) => Change::Config(Delta {
+                old: self.configs.get(id).cloned(),
+                new: None,
+            }),
+            Key::VolumeSet(id) => Change::VolumeSet(Delta {
+                old: self.volume_set(id).cloned(),
+                new: None,
+            }),
+            Key::Certificate(key) => Change::Certificate(Delta {
+                old: self.certificates.all.get(&key).cloned(),
+                new: None,
+            }),
+            Key::Revision(key) => Change::Revision(Delta {
+                old: self.revisions.get(&key).cloned(),
+                new: None,
+            }),
+            Key::Backups => Change::Backups(Delta {
+                old: self.backups.clone(),
+                new: None,
+            }),
+            Key::Volume(key) => Change::Volume(Delta {
+                old: self.volumes.get(&key).cloned(),
+                new: None,
+            }),
         };
         self.apply_change(change.clone());
         Ok(change)
@@ -120,29 +168,38 @@ impl Store {
     fn change_to(&self, object: Object, meta: Meta) -> Change {
         fn delta<T: Clone>(old: Option<&Arc<T>>, mut new: Arc<T>, set: impl FnOnce(&mut T)) -> Delta<T> {
             set(Arc::make_mut(&mut new));
-            Delta { old: old.cloned(), new: Some(new) }
+            Delta {
+                old: old.cloned(),
+                new: Some(new),
+            }
         }
         match object {
             Object::Cluster(new) => {
                 // Do not let a write to the cluster object lower the counters that allocate endpoint IDs and VXLAN
                 // network identifiers. The write may be based on a stale copy, read before new tasks or networks
                 // advanced the counters.
-                let (endpoint, vni) =
-                    self.cluster.as_ref().map_or((0, 0), |old| (old.next_endpoint, old.next_vni));
+                let (endpoint, vni) = self
+                    .cluster
+                    .as_ref()
+                    .map_or((0, 0), |old| (old.next_endpoint, old.next_vni));
                 Change::Cluster(delta(self.cluster.as_ref(), new, |cluster: &mut Cluster| {
                     cluster.meta = meta;
                     cluster.next_endpoint = cluster.next_endpoint.max(endpoint);
                     cluster.next_vni = cluster.next_vni.max(vni);
                 }))
             }
-            Object::Node(new) => {
-                Change::Node(delta(self.nodes.get(&new.id), new, |node: &mut Node| node.meta = meta))
-            }
+            Object::Node(new) => Change::Node(delta(self.nodes.get(&new.id), new, |node: &mut Node| {
+                node.meta = meta;
+            })),
             Object::Network(new) => {
-                Change::Network(delta(self.networks.get(&new.id), new, |it: &mut Network| it.meta = meta))
+                Change::Network(delta(self.networks.get(&new.id), new, |it: &mut Network| {
+                    it.meta = meta;
+                }))
             }
             Object::Service(new) => {
-                Change::Service(delta(self.services.get(&new.id), new, |it: &mut Service| it.meta = meta))
+                Change::Service(delta(self.services.get(&new.id), new, |it: &mut Service| {
+                    it.meta = meta;
+                }))
             }
             Object::Task(new) => {
                 let spec = self.shared_spec(&new);
@@ -152,10 +209,14 @@ impl Store {
                 }))
             }
             Object::VolumeSet(new) => {
-                Change::VolumeSet(delta(self.volume_set(new.id), new, |it: &mut VolumeSet| it.meta = meta))
+                Change::VolumeSet(delta(self.volume_set(new.id), new, |it: &mut VolumeSet| {
+                    it.meta = meta;
+                }))
             }
             Object::Volume(new) => {
-                Change::Volume(delta(self.volumes.get(&new.key()), new, |it: &mut Volume| it.meta = meta))
+                Change::Volume(delta(self.volumes.get(&new.key()), new, |it: &mut Volume| {
+                    it.meta = meta;
+                }))
             }
             Object::Certificate(new) => {
                 Change::Certificate(delta(self.certificate(&new.host), new, |it| it.meta = meta))
@@ -165,10 +226,14 @@ impl Store {
             }
             Object::Backups(new) => Change::Backups(delta(self.backups.as_ref(), new, |it| it.meta = meta)),
             Object::Secret(new) => {
-                Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
+                Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| {
+                    it.meta = meta;
+                }))
             }
             Object::Config(new) => {
-                Change::Config(delta(self.configs.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
+                Change::Config(delta(self.configs.get(new.id), new, |it: &mut Content<_>| {
+                    it.meta = meta;
+                }))
             }
         }
     }
@@ -180,7 +245,10 @@ impl Store {
     pub(crate) fn shared_spec(&self, task: &Task) -> Arc<TaskSpec> {
         let before = self.tasks.get(&task.id).map(|task| &task.spec);
         let mut known = before.into_iter().chain(self.task_specs.get(&task.service));
-        known.find(|known| **known == task.spec).unwrap_or(&task.spec).clone()
+        known
+            .find(|known| **known == task.spec)
+            .unwrap_or(&task.spec)
+            .clone()
     }
 
     /// Applies an already validated change to the indexes and the objects.
@@ -189,7 +257,7 @@ impl Store {
             Change::Cluster(delta) => self.cluster = delta.new,
             Change::Backups(delta) => self.backups = delta.new,
             Change::Node(Delta { old, new }) => {
-                self.index_volume_report(old.as_deref(), new.as_deref());
+                self.volume_index.update_node(old.as_deref(), new.as_deref());
                 self.index_stale_node(old.as_deref(), new.as_deref());
                 swap(&mut self.nodes, old, new, |node| node.id);
             }
@@ -212,7 +280,7 @@ impl Store {
                 self.index_removed_service(service);
             }
             Change::VolumeSet(Delta { old, new }) => {
-                self.index_volume_set(old.as_deref(), new.as_deref());
+                self.volume_index.update_set(old.as_deref(), new.as_deref());
                 swap(&mut self.volume_sets, old, new, |set| set.id);
             }
             Change::Certificate(Delta { old, new }) => {

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use mesh_model::time::Timestamp;
 use minicbor::{Decode, Encode};
 
 use super::Store;
-use crate::fair_log::{Entry, FairLog};
-use crate::time::Timestamp;
+use crate::store::fair_log::{Entry, FairLog};
 
 /// Maximum number of records in the audit trail. A record counts once for every started KiB.
 pub const AUDIT_RECORDS_MAX: usize = 5000;
@@ -55,7 +55,11 @@ impl AuditRecord {
     pub(super) fn into_entry(self) -> Entry<Owner, Arc<Self>> {
         let is_change = matches!(self.action.as_str(), "create" | "update" | "remove");
         let weight = mesh_encoding::encoded_len(&self).div_ceil(RECORD_BYTES);
-        Entry { owner: (self.user.as_str().into(), is_change), weight, item: Arc::new(self) }
+        Entry {
+            owner: (self.user.as_str().into(), is_change),
+            weight,
+            item: Arc::new(self),
+        }
     }
 }
 
@@ -63,12 +67,16 @@ impl Store {
     /// Returns the audit records whose sequence number is above `sequence`, oldest first, with their sequence numbers.
     /// The first record of a cluster has the number 1, and a missing number belongs to an evicted record.
     pub fn audit_after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
-        self.audit.after(sequence).map(|(sequence, record)| (sequence, record.as_ref()))
+        self.audit
+            .after(sequence)
+            .map(|(sequence, record)| (sequence, record.as_ref()))
     }
 
     /// Returns the oldest record of the user who holds most of the audit trail, if the trail is full.
     pub fn oldest_audit_record_of_dominant_user(&self) -> Option<&AuditRecord> {
-        self.audit.oldest_of_dominant_owner().map(|entry| entry.item.as_ref())
+        self.audit
+            .oldest_of_dominant_owner()
+            .map(|entry| entry.item.as_ref())
     }
 
     pub(super) fn append_audit(&mut self, record: AuditRecord) {
@@ -83,7 +91,10 @@ mod tests {
     use crate::testing::VirtualCluster;
 
     fn transaction(records: usize) -> Transaction {
-        Transaction { at: Timestamp(1), writes: vec![Write::Audit(AuditRecord::default()); records] }
+        Transaction {
+            at: Timestamp(1),
+            writes: vec![Write::Audit(AuditRecord::default()); records],
+        }
     }
 
     #[test]
@@ -99,10 +110,22 @@ mod tests {
     #[test]
     fn flood_of_records_evicts_neither_changes_nor_other_users() {
         let write = |user: &str, action: &str| {
-            Write::Audit(AuditRecord { user: user.into(), action: action.into(), ..AuditRecord::default() })
+            Write::Audit(AuditRecord {
+                user: user.into(),
+                action: action.into(),
+                ..AuditRecord::default()
+            })
         };
         let apply = |store: &mut Store, writes| {
-            store.apply(store.index() + 1, &Transaction { at: Timestamp(1), writes }).unwrap();
+            store
+                .apply(
+                    store.index() + 1,
+                    &Transaction {
+                        at: Timestamp(1),
+                        writes,
+                    },
+                )
+                .unwrap();
         };
         let mut store = VirtualCluster::new(1, 1).store;
         apply(&mut store, vec![write("ann", "update"), write("bob", "exec")]);
@@ -119,7 +142,10 @@ mod tests {
     #[test]
     fn conflicting_transaction_leaves_no_audit_record() {
         let (mut store, mut conflicting) = (Store::default(), transaction(1));
-        conflicting.writes.push(Write::Delete { key: Key::Cluster, expect: Expect::Any });
+        conflicting.writes.push(Write::Delete {
+            key: Key::Cluster,
+            expect: Expect::Any,
+        });
         store.apply(1, &conflicting).unwrap_err();
         assert_eq!(store.audit_after(0).count(), 0);
     }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use mesh_model::id::CertificateKey;
+use mesh_model::object::{Certificate, CertificateView};
 use mesh_route::Host;
 
 use super::Store;
-use crate::id::CertificateKey;
-use crate::object::{Certificate, CertificateView};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CertificateTable {

@@ -5,13 +5,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use mesh_model::content::{Config, Content, Secret};
+use mesh_model::id::{ConfigId, ConfigKind, Id, SecretId, SecretKind, ServiceId};
+use mesh_model::object::{ObjectKind, Service, UpdateState};
+use mesh_model::spec::{ServiceSpec, TaskSpec};
 
 use super::lookup::pick;
-use super::{Change, Conflict, Delta, Key, LookupError, Object, ObjectKind, Store, UniqueValue};
-use crate::content::{Config, Content, Secret};
-use crate::id::{ConfigId, ConfigKind, Id, SecretId, SecretKind, ServiceId};
-use crate::object::{Service, UpdateState};
-use crate::spec::{ServiceSpec, TaskSpec};
+use super::{Change, Conflict, Delta, Key, LookupError, Object, Store, UniqueValue};
 
 /// A trait that lets generic code handle both secrets and configs. It defines the constants and functions that differ
 /// between the two.
@@ -64,7 +64,10 @@ impl ContentKind for SecretKind {
     }
 
     fn references(spec: &TaskSpec) -> impl Iterator<Item = (SecretId, &str)> {
-        spec.container.secrets.iter().map(|reference| (reference.secret, reference.name.as_str()))
+        spec.container
+            .secrets
+            .iter()
+            .map(|reference| (reference.secret, reference.name.as_str()))
     }
 }
 
@@ -91,7 +94,10 @@ impl ContentKind for ConfigKind {
     }
 
     fn references(spec: &TaskSpec) -> impl Iterator<Item = (ConfigId, &str)> {
-        spec.container.configs.iter().map(|reference| (reference.config, reference.name.as_str()))
+        spec.container
+            .configs
+            .iter()
+            .map(|reference| (reference.config, reference.name.as_str()))
     }
 }
 
@@ -105,7 +111,11 @@ pub struct ContentTable<K: Ord> {
 
 impl<K: Ord> Default for ContentTable<K> {
     fn default() -> Self {
-        Self { all: OrdMap::new(), names: OrdMap::new(), users: OrdSet::new() }
+        Self {
+            all: OrdMap::new(),
+            names: OrdMap::new(),
+            users: OrdSet::new(),
+        }
     }
 }
 
@@ -129,7 +139,9 @@ impl<K: ContentKind> ContentTable<K> {
 
     /// Returns the secret or config with this name, ignoring case.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Content<K>>> {
-        self.names.get(&name.to_ascii_lowercase()).and_then(|id| self.all.get(id))
+        self.names
+            .get(&name.to_ascii_lowercase())
+            .and_then(|id| self.all.get(id))
     }
 
     /// Finds a secret or config by ID, name or ID prefix. Fails if there is no match or more than one.
@@ -158,7 +170,12 @@ impl<K: ContentKind> ContentTable<K> {
 
     /// Returns the secrets that the routes of `spec` name. Routes use no configs.
     pub fn of_routes(&self, spec: &ServiceSpec) -> impl Iterator<Item = Id<K>> {
-        let names = spec.labels.parsed().routes.secrets().filter(|_| K::KIND == ObjectKind::Secret);
+        let names = spec
+            .labels
+            .parsed()
+            .routes
+            .secrets()
+            .filter(|_| K::KIND == ObjectKind::Secret);
         names.filter_map(|name| Some(self.by_name(name)?.id))
     }
 
@@ -175,7 +192,10 @@ impl<K: ContentKind> ContentTable<K> {
 
     pub(super) fn check_unused(&self, id: Id<K>) -> Result<(), Conflict> {
         match self.users(id).next() {
-            Some(user) => Err(Conflict::InUse { key: K::key(id), user: Key::Service(user) }),
+            Some(user) => Err(Conflict::InUse {
+                key: K::key(id),
+                user: Key::Service(user),
+            }),
             None => Ok(()),
         }
     }
@@ -183,9 +203,10 @@ impl<K: ContentKind> ContentTable<K> {
     /// Fails if the service references a secret or config that does not exist.
     pub(super) fn check_present(&self, service: &Service) -> Result<(), Conflict> {
         match K::references(&service.spec.task).find(|(id, _)| !self.all.contains_key(id)) {
-            Some((missing, _)) => {
-                Err(Conflict::Dangling { key: Key::Service(service.id), target: K::key(missing) })
-            }
+            Some((missing, _)) => Err(Conflict::Dangling {
+                key: Key::Service(service.id),
+                target: K::key(missing),
+            }),
             None => Ok(()),
         }
     }
@@ -195,7 +216,8 @@ impl<K: ContentKind> ContentTable<K> {
             self.names.remove(&old.spec.name.as_str().to_ascii_lowercase());
         }
         if let Some(new) = new {
-            self.names.insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
+            self.names
+                .insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
         }
     }
 
@@ -212,10 +234,21 @@ impl<K: ContentKind> ContentTable<K> {
 /// Returns the secrets or configs that are referenced in a service's spec. During an update, the result also includes
 /// the references in the service's previous spec.
 fn uses<K: ContentKind>(service: &Service) -> impl Iterator<Item = (Id<K>, ServiceId)> {
-    let updating = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Updating);
-    let before = service.previous_spec.as_ref().filter(|_| updating).map(|spec| &spec.task);
+    let updating = service
+        .update
+        .as_ref()
+        .is_some_and(|update| update.state == UpdateState::Updating);
+    let before = service
+        .previous_spec
+        .as_ref()
+        .filter(|_| updating)
+        .map(|spec| &spec.task);
     let specs: [Option<&TaskSpec>; 2] = [Some(&service.spec.task), before];
-    specs.into_iter().flatten().flat_map(|spec| K::references(spec)).map(|(id, _)| (id, service.id))
+    specs
+        .into_iter()
+        .flatten()
+        .flat_map(|spec| K::references(spec))
+        .map(|(id, _)| (id, service.id))
 }
 
 impl<K: ContentKind> From<Content<K>> for Object {

@@ -82,7 +82,10 @@ impl History {
     /// Rewinds the history to the state `store`, discarding the log entries after it. Starts a new history if `store`
     /// is not one of the recorded states.
     pub(crate) fn resume_from(&mut self, store: &Store) {
-        if !self.at(store.index()).is_some_and(|known| known.has_same_objects(store)) {
+        if !self
+            .at(store.index())
+            .is_some_and(|known| known.has_same_objects(store))
+        {
             *self = Self::new(store);
             return;
         }
@@ -95,7 +98,8 @@ impl History {
     /// Appends `store` and the changes that produced it. Then evicts the oldest entries until the total weight is at
     /// most [`HISTORY_CHANGES`].
     pub(crate) fn push(&mut self, store: Store, changes: &[Change]) {
-        let weight = changes.iter().map(change_weight).sum();
+        // An entry without changes counts too, because the monitor of an idle cluster commits such entries.
+        let weight = changes.iter().map(change_weight).sum::<usize>().max(1);
         self.changes += weight;
         self.entries.push_back(Entry {
             index: store.index(),
@@ -116,7 +120,11 @@ impl History {
 /// Returns the weight of a change, which approximates the memory needed to retain it.
 fn change_weight(change: &Change) -> usize {
     fn size<T: Encode<()>>(delta: &Delta<T>) -> usize {
-        delta.old.as_ref().or(delta.new.as_ref()).map_or(0, |object| mesh_encoding::encoded_len(&**object))
+        delta
+            .old
+            .as_ref()
+            .or(delta.new.as_ref())
+            .map_or(0, |object| mesh_encoding::encoded_len(&**object))
     }
     let bytes = match change {
         // Tasks count as size 0, because a task shares its spec with other tasks and its other fields are small.

@@ -5,17 +5,19 @@
 
 use std::sync::Arc;
 
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::object::{EndpointId, GATEWAY_NETWORK, Network, Node, Service, Task, TaskEndpoint, Vni};
+use mesh_model::port::PublishMode;
+
 use super::integrity::has_endpoint;
 use super::{Key, Store};
-use crate::id::{NetworkId, ServiceId};
-use crate::object::{EndpointId, GATEWAY_NETWORK, Network, Service, Task, TaskEndpoint, Vni};
-use crate::port::PublishMode;
 
 impl Store {
     pub(super) fn index_network(&mut self, old: Option<&Network>, new: Option<&Network>) {
         if let Some(old) = old {
             if old.is_visible() {
-                self.network_names.remove(&old.spec.name.as_str().to_ascii_lowercase());
+                self.network_names
+                    .remove(&old.spec.name.as_str().to_ascii_lowercase());
             }
             self.addresses.remove(&(old.id, old.gateway));
             self.ingress = self.ingress.filter(|ingress| *ingress != old.id);
@@ -25,7 +27,8 @@ impl Store {
         }
         if let Some(new) = new {
             if new.is_visible() {
-                self.network_names.insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
+                self.network_names
+                    .insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
             }
             self.addresses.insert((new.id, new.gateway), Key::Network(new.id));
             if new.spec.ingress && !new.is_removed {
@@ -39,11 +42,12 @@ impl Store {
         self.routes.update(old, new);
         self.secrets.index_user(old, new);
         self.configs.index_user(old, new);
-        self.index_service_volumes(old, new);
+        self.volume_index.update_service(old, new);
         self.index_stack(old, new);
         if let Some(old) = old {
             self.kept.release(old, new);
-            self.service_names.remove(&*old.spec.name.as_str().to_ascii_lowercase());
+            self.service_names
+                .remove(&*old.spec.name.as_str().to_ascii_lowercase());
             for network in self.networks_of(old) {
                 self.service_networks.remove(&(network, old.id));
             }
@@ -59,10 +63,15 @@ impl Store {
             old.map(|old| self.task_specs.remove(&old.id));
             return;
         };
-        if self.task_specs.get(&new.id).is_none_or(|known| **known != new.spec.task) {
+        if self
+            .task_specs
+            .get(&new.id)
+            .is_none_or(|known| **known != new.spec.task)
+        {
             self.task_specs.insert(new.id, Arc::new(new.spec.task.clone()));
         }
-        self.service_names.insert(new.spec.name.as_str().to_ascii_lowercase().into(), new.id);
+        self.service_names
+            .insert(new.spec.name.as_str().to_ascii_lowercase().into(), new.id);
         for network in self.networks_of(new) {
             self.service_networks.insert((network, new.id));
         }
@@ -93,12 +102,15 @@ impl Store {
     }
 
     pub(super) fn index_task(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        self.index_task_volumes(old, new);
+        self.volume_index.update_task(old, new);
         if let Some(old) = old {
             if new.is_none() {
                 self.slots.remove(&(old.service, old.slot, old.id));
             }
-            if let Some(node) = old.node.filter(|node| new.is_none_or(|new| new.node != Some(*node))) {
+            if let Some(node) = old
+                .node
+                .filter(|node| new.is_none_or(|new| new.node != Some(*node)))
+            {
                 self.placed.remove(&(node, old.id));
             }
             for endpoint in owned_endpoints(old) {
@@ -112,11 +124,15 @@ impl Store {
         if old.is_none() {
             self.slots.insert((new.service, new.slot, new.id));
         }
-        if let Some(node) = new.node.filter(|node| old.is_none_or(|old| old.node != Some(*node))) {
+        if let Some(node) = new
+            .node
+            .filter(|node| old.is_none_or(|old| old.node != Some(*node)))
+        {
             self.placed.insert((node, new.id));
         }
         for endpoint in owned_endpoints(new) {
-            self.addresses.insert((endpoint.network, endpoint.address), Key::Task(new.id));
+            self.addresses
+                .insert((endpoint.network, endpoint.address), Key::Task(new.id));
             self.kept.remove(endpoint.network, endpoint.address);
             if !has_endpoint(old, endpoint.id) {
                 self.cursors.insert(endpoint.network, endpoint.address);
@@ -126,13 +142,25 @@ impl Store {
     }
 
     fn networks_of(&self, service: &Service) -> Vec<NetworkId> {
-        let joined = service.spec.task.networks.iter().map(|attachment| attachment.network);
+        let joined = service
+            .spec
+            .task
+            .networks
+            .iter()
+            .map(|attachment| attachment.network);
         let gateway = service.spec.uses_gateway().then_some(GATEWAY_NETWORK);
-        joined.chain(gateway).chain(self.ingress.filter(|_| service.joins_ingress())).collect()
+        joined
+            .chain(gateway)
+            .chain(self.ingress.filter(|_| service.joins_ingress()))
+            .collect()
     }
 
     fn advance_next_endpoint(&mut self, id: EndpointId) {
-        if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.next_endpoint <= id.0) {
+        if let Some(cluster) = self
+            .cluster
+            .as_mut()
+            .filter(|cluster| cluster.next_endpoint <= id.0)
+        {
             Arc::make_mut(cluster).next_endpoint = id.0.saturating_add(1);
         }
     }
@@ -140,6 +168,17 @@ impl Store {
     fn advance_next_vni(&mut self, vni: Vni) {
         if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.next_vni <= vni.0) {
             Arc::make_mut(cluster).next_vni = vni.0.saturating_add(1);
+        }
+    }
+
+    pub(super) fn index_stale_node(&mut self, old: Option<&Node>, new: Option<&Node>) {
+        let [old, new] = [old, new].map(|node| {
+            node.filter(|it| it.status.is_stale() && !it.spec.labels.parsed().ignore_if_stale)
+                .map(|it| it.id)
+        });
+        if old != new {
+            old.map(|node| self.stale_nodes.remove(&node));
+            self.stale_nodes.extend(new);
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Integrity checks for transactions: unique values have only one owner, and references point to existing objects.
 
+use mesh_model::id::NetworkId;
+use mesh_model::object::{EndpointId, Network, Node, Service, Task, VNI_MAX};
+use mesh_model::port::{Port, Protocol, PublishMode};
+
 use super::{Change, Conflict, Delta, Key, Store, UniqueValue};
-use crate::id::NetworkId;
-use crate::object::{EndpointId, Network, Node, Service, Task, VNI_MAX};
-use crate::port::{Port, Protocol, PublishMode};
 
 impl Store {
     /// Fails if `change` duplicates a value that must be unique, such as an object's name, a VNI or an endpoint ID.
@@ -19,11 +20,22 @@ impl Store {
             Change::Secret(Delta { new: Some(new), .. }) => self.secrets.check_name(new),
             Change::Config(Delta { new: Some(new), .. }) => self.configs.check_name(new),
             Change::Cluster(Delta { new: Some(new), .. }) if self.has_gateway() => {
-                let mut ports = new.spec.labels.parsed().gateway.ports().into_iter().filter_map(Port::new);
+                let mut ports = new
+                    .spec
+                    .labels
+                    .parsed()
+                    .gateway
+                    .ports()
+                    .into_iter()
+                    .filter_map(Port::new);
                 let taken = ports.find_map(|port| Some((port, self.tcp_publishers(port.get()).next()?.id)));
                 taken.map_or(Ok(()), |(port, owner)| {
                     let what = UniqueValue::Port(port, Protocol::Tcp);
-                    Err(Conflict::Taken { key: Key::Cluster, what, owner: Key::Service(owner) })
+                    Err(Conflict::Taken {
+                        key: Key::Cluster,
+                        what,
+                        owner: Key::Service(owner),
+                    })
                 })
             }
             _ => Ok(()),
@@ -33,15 +45,28 @@ impl Store {
     fn check_node(&self, old: Option<&Node>, new: &Node) -> Result<(), Conflict> {
         if let Some(number) = new.status.assigned_number
             && old.is_none_or(|old| old.status.assigned_number != Some(number))
-            && let Some(owner) = self.nodes.values().find(|node| node.status.assigned_number == Some(number))
+            && let Some(owner) = self
+                .nodes
+                .values()
+                .find(|node| node.status.assigned_number == Some(number))
         {
             let what = UniqueValue::NodeNumber(number);
-            return Err(Conflict::Taken { key: Key::Node(new.id), what, owner: Key::Node(owner.id) });
+            return Err(Conflict::Taken {
+                key: Key::Node(new.id),
+                what,
+                owner: Key::Node(owner.id),
+            });
         }
         let raft_id = |node: &Node| node.manager.as_ref().map(|manager| manager.raft_id);
         let known = old.and_then(raft_id);
-        let Some(wanted) = raft_id(new).filter(|wanted| known != Some(*wanted)) else { return Ok(()) };
-        match self.nodes.values().find(|node| node.id != new.id && raft_id(node) == Some(wanted)) {
+        let Some(wanted) = raft_id(new).filter(|wanted| known != Some(*wanted)) else {
+            return Ok(());
+        };
+        match self
+            .nodes
+            .values()
+            .find(|node| node.id != new.id && raft_id(node) == Some(wanted))
+        {
             Some(owner) => Err(Conflict::Taken {
                 key: Key::Node(new.id),
                 what: UniqueValue::RaftId(wanted),
@@ -54,7 +79,9 @@ impl Store {
     fn check_network(&self, old: Option<&Network>, new: &Network) -> Result<(), Conflict> {
         let key = Key::Network(new.id);
         let taken = |what, owner| Err(Conflict::Taken { key, what, owner });
-        if let Some(owner) = self.network_names.get(&new.spec.name.as_str().to_ascii_lowercase())
+        if let Some(owner) = self
+            .network_names
+            .get(&new.spec.name.as_str().to_ascii_lowercase())
             && *owner != new.id
             && new.is_visible()
         {
@@ -64,7 +91,10 @@ impl Store {
             return taken(UniqueValue::Ingress, Key::Network(owner));
         }
         let known = old.is_some_and(|old| old.vni == new.vni);
-        let cluster = self.cluster.as_ref().ok_or(Conflict::Dangling { key, target: Key::Cluster })?;
+        let cluster = self.cluster.as_ref().ok_or(Conflict::Dangling {
+            key,
+            target: Key::Cluster,
+        })?;
         if !known && (new.vni.0 < cluster.next_vni || new.vni > VNI_MAX) {
             return taken(UniqueValue::Vni(new.vni.0), Key::Cluster);
         }
@@ -73,17 +103,25 @@ impl Store {
 
     fn check_service(&self, new: &Service) -> Result<(), Conflict> {
         let key = Key::Service(new.id);
-        if let Some(owner) = self.service_names.get(&*new.spec.name.as_str().to_ascii_lowercase())
+        if let Some(owner) = self
+            .service_names
+            .get(&*new.spec.name.as_str().to_ascii_lowercase())
             && *owner != new.id
         {
             let what = UniqueValue::Name(new.spec.name.to_string());
-            return Err(Conflict::Taken { key, what, owner: Key::Service(*owner) });
+            return Err(Conflict::Taken {
+                key,
+                what,
+                owner: Key::Service(*owner),
+            });
         }
         let is_changed = self.service(new.id).is_none_or(|old| {
             old.spec.routing() != new.spec.routing() || old.spec.endpoint != new.spec.endpoint
         });
         if is_changed && let Some((what, owner)) = self.route_conflict(&new.spec) {
-            let owner = self.service_by_name(owner.name.as_str()).map_or(key, |it| Key::Service(it.id));
+            let owner = self
+                .service_by_name(owner.name.as_str())
+                .map_or(key, |it| Key::Service(it.id));
             return Err(Conflict::Taken { key, what, owner });
         }
         for (network, address) in &new.endpoint.vips {
@@ -91,12 +129,20 @@ impl Store {
         }
         for port in &new.endpoint.ports {
             let (published, protocol) = (port.published, port.protocol);
-            let hosts =
-                self.host_port_owners(published, protocol).filter(|_| port.mode == PublishMode::Ingress);
-            let owner = self.ingress_port_owner(published, protocol).into_iter().chain(hosts);
+            let hosts = self
+                .host_port_owners(published, protocol)
+                .filter(|_| port.mode == PublishMode::Ingress);
+            let owner = self
+                .ingress_port_owner(published, protocol)
+                .into_iter()
+                .chain(hosts);
             if let Some(owner) = owner.map(|service| service.id).find(|owner| *owner != new.id) {
                 let what = UniqueValue::Port(published, protocol);
-                return Err(Conflict::Taken { key, what, owner: Key::Service(owner) });
+                return Err(Conflict::Taken {
+                    key,
+                    what,
+                    owner: Key::Service(owner),
+                });
             }
         }
         Ok(())
@@ -121,7 +167,11 @@ impl Store {
         for endpoint in &new.endpoints {
             if !is_adopted && !has_endpoint(old, endpoint.id) && endpoint.id < next {
                 let what = UniqueValue::Endpoint(endpoint.id.0);
-                return Err(Conflict::Taken { key, what, owner: Key::Cluster });
+                return Err(Conflict::Taken {
+                    key,
+                    what,
+                    owner: Key::Cluster,
+                });
             }
             self.check_address(key, endpoint.network, endpoint.address)?;
         }
@@ -130,9 +180,11 @@ impl Store {
 
     fn check_address(&self, key: Key, network: NetworkId, address: std::net::IpAddr) -> Result<(), Conflict> {
         match self.address_owner(network, address) {
-            Some(owner) if owner != key => {
-                Err(Conflict::Taken { key, what: UniqueValue::Address(network, address), owner })
-            }
+            Some(owner) if owner != key => Err(Conflict::Taken {
+                key,
+                what: UniqueValue::Address(network, address),
+                owner,
+            }),
             _ => Ok(()),
         }
     }
@@ -143,10 +195,19 @@ impl Store {
     /// This check runs after all writes of a transaction, so their order does not matter.
     pub(super) fn check_references(&self, change: &Change) -> Result<(), Conflict> {
         match change {
-            Change::Network(Delta { old: Some(old), new: None }) => self.check_unused(old),
+            Change::Network(Delta {
+                old: Some(old),
+                new: None,
+            }) => self.check_unused(old),
             Change::Network(Delta { new: Some(new), .. }) if new.is_removed => self.check_no_services(new),
-            Change::Secret(Delta { old: Some(old), new: None }) => self.secrets.check_unused(old.id),
-            Change::Config(Delta { old: Some(old), new: None }) => self.configs.check_unused(old.id),
+            Change::Secret(Delta {
+                old: Some(old),
+                new: None,
+            }) => self.secrets.check_unused(old.id),
+            Change::Config(Delta {
+                old: Some(old),
+                new: None,
+            }) => self.configs.check_unused(old.id),
             Change::Service(Delta { new: Some(new), .. }) => {
                 self.secrets.check_present(new)?;
                 self.configs.check_present(new)?;
@@ -158,12 +219,20 @@ impl Store {
             Change::Task(Delta { old, new: Some(new) }) => {
                 let key = Key::Task(new.id);
                 let placed = old.as_ref().and_then(|old| old.node);
-                if let Some(node) = new.node.filter(|node| placed.is_none() && !self.nodes.contains_key(node))
+                if let Some(node) = new
+                    .node
+                    .filter(|node| placed.is_none() && !self.nodes.contains_key(node))
                 {
-                    return Err(Conflict::Dangling { key, target: Key::Node(node) });
+                    return Err(Conflict::Dangling {
+                        key,
+                        target: Key::Node(node),
+                    });
                 }
                 if old.is_none() && !self.services.contains_key(&new.service) {
-                    return Err(Conflict::Dangling { key, target: Key::Service(new.service) });
+                    return Err(Conflict::Dangling {
+                        key,
+                        target: Key::Service(new.service),
+                    });
                 }
                 let live = new.endpoints.iter().filter(|_| !new.status.state.is_final());
                 self.check_networks(key, live.map(|endpoint| endpoint.network), |_| true)
@@ -179,7 +248,10 @@ impl Store {
         is_usable: impl Fn(&Network) -> bool,
     ) -> Result<(), Conflict> {
         match used.find(|id| !self.networks.get(id).is_some_and(|network| is_usable(network))) {
-            Some(missing) => Err(Conflict::Dangling { key, target: Key::Network(missing) }),
+            Some(missing) => Err(Conflict::Dangling {
+                key,
+                target: Key::Network(missing),
+            }),
             None => Ok(()),
         }
     }
@@ -187,14 +259,27 @@ impl Store {
     fn check_unused(&self, network: &Network) -> Result<(), Conflict> {
         self.check_no_services(network)?;
         let user = self.network_addresses(network.id).map(|(_, owner)| owner).next();
-        user.map_or(Ok(()), |user| Err(Conflict::InUse { key: Key::Network(network.id), user }))
+        user.map_or(Ok(()), |user| {
+            Err(Conflict::InUse {
+                key: Key::Network(network.id),
+                user,
+            })
+        })
     }
 
     /// Fails if a service is attached to the network. Tasks that are still stopping in the network do not cause an
     /// error.
     fn check_no_services(&self, network: &Network) -> Result<(), Conflict> {
-        let user = self.network_services(network.id).map(|service| Key::Service(service.id)).next();
-        user.map_or(Ok(()), |user| Err(Conflict::InUse { key: Key::Network(network.id), user }))
+        let user = self
+            .network_services(network.id)
+            .map(|service| Key::Service(service.id))
+            .next();
+        user.map_or(Ok(()), |user| {
+            Err(Conflict::InUse {
+                key: Key::Network(network.id),
+                user,
+            })
+        })
     }
 }
 

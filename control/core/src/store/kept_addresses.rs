@@ -15,11 +15,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::object::{Service, TaskEndpoint};
 use minicbor::{Decode, Encode};
 
 use super::Store;
-use crate::id::{NetworkId, ServiceId};
-use crate::object::{Service, TaskEndpoint};
 
 /// Maximum number of IP addresses that one service keeps in one network after their tasks have ended. Beyond this
 /// limit, the oldest address is released. Without a limit, a crash-looping task in a large subnet would fill the memory
@@ -59,8 +59,13 @@ impl KeptAddresses {
     /// Returns the IP addresses that services keep in `network` after their tasks have ended. The result is sorted by
     /// address.
     pub(crate) fn in_network(&self, network: NetworkId) -> impl Iterator<Item = &KeptAddress> {
-        let (first, last) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)));
-        self.all.range((network, first)..=(network, last)).map(|(_, kept)| kept)
+        let (first, last) = (
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)),
+        );
+        self.all
+            .range((network, first)..=(network, last))
+            .map(|(_, kept)| kept)
     }
 
     pub(crate) fn contains(&self, network: NetworkId, address: IpAddr) -> bool {
@@ -70,14 +75,21 @@ impl KeptAddresses {
     /// Returns the oldest address that is still reserved for `service` in `network`. A reserved address belonged to a
     /// task that has ended.
     pub(crate) fn oldest_of(&self, network: NetworkId, service: ServiceId) -> Option<IpAddr> {
-        self.by_age.get(&(network, service))?.get_min().map(|(_, address)| *address)
+        self.by_age
+            .get(&(network, service))?
+            .get_min()
+            .map(|(_, address)| *address)
     }
 
     /// Returns the IP address in `network` that has been reserved the longest, across all services. An address is
     /// reserved for a service after the task that used it has ended.
     pub(crate) fn oldest(&self, network: NetworkId) -> Option<IpAddr> {
         let services = (network, ServiceId::from_bits(0))..=(network, ServiceId::from_bits(u128::MAX));
-        self.by_age.range(services).filter_map(|(_, kept)| kept.get_min()).min().map(|(_, address)| *address)
+        self.by_age
+            .range(services)
+            .filter_map(|(_, kept)| kept.get_min())
+            .min()
+            .map(|(_, address)| *address)
     }
 
     /// Returns the reserved IP addresses that differ between `self` and `new`. Each address is paired with the service
@@ -109,7 +121,9 @@ impl KeptAddresses {
     pub(super) fn remove(&mut self, network: NetworkId, address: IpAddr) {
         // Return early if the address is not in the map. Even for an absent key, `OrdMap::remove` would copy the tree
         // nodes that the map shares with older versions of the store.
-        let Some(kept) = self.all.get(&(network, address)).copied() else { return };
+        let Some(kept) = self.all.get(&(network, address)).copied() else {
+            return;
+        };
         self.all.remove(&(network, address));
         if let Some(of_service) = self.by_age.get_mut(&(network, kept.service)) {
             of_service.remove(&(kept.since, address));
@@ -135,7 +149,10 @@ impl Store {
     /// Returns the service for which `address` is reserved, if any. An address stays reserved for a service after the
     /// task that used it has ended.
     pub fn address_keeper(&self, network: NetworkId, address: IpAddr) -> Option<ServiceId> {
-        self.kept.in_network(network).find(|kept| kept.address == address).map(|kept| kept.service)
+        self.kept
+            .in_network(network)
+            .find(|kept| kept.address == address)
+            .map(|kept| kept.service)
     }
 
     pub(crate) fn kept_addresses(&self) -> &KeptAddresses {
@@ -147,15 +164,29 @@ impl Store {
     /// has left the network.
     pub(super) fn keep_address(&mut self, service: ServiceId, endpoint: &TaskEndpoint) {
         let TaskEndpoint { network, address, .. } = *endpoint;
-        if self.services.get(&service).is_some_and(|service| keeps_addresses_in(service, network)) {
-            self.kept.insert(KeptAddress { network, address, service, since: self.index });
+        if self
+            .services
+            .get(&service)
+            .is_some_and(|service| keeps_addresses_in(service, network))
+        {
+            self.kept.insert(KeptAddress {
+                network,
+                address,
+                service,
+                since: self.index,
+            });
         }
     }
 }
 
 fn keeps_addresses_in(service: &Service, network: NetworkId) -> bool {
     service.spec.keeps_addresses()
-        && service.spec.task.networks.iter().any(|joined| joined.network == network)
+        && service
+            .spec
+            .task
+            .networks
+            .iter()
+            .any(|joined| joined.network == network)
 }
 
 #[cfg(test)]

@@ -2,22 +2,10 @@
 
 use std::sync::Arc;
 
-use super::Store;
-use crate::id::{ID_LEN, Id};
-use crate::object::{Network, Node, NodeState, Service, Task};
+use mesh_model::id::{ID_LEN, Id};
+use mesh_model::object::{Network, Node, NodeState, ObjectKind, Service, Task};
 
-/// The kinds of objects that users can look up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ObjectKind {
-    Node,
-    Network,
-    Service,
-    Task,
-    Container,
-    Secret,
-    Config,
-    User,
-}
+use super::Store;
 
 /// The error returned when a name or ID does not match exactly one object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,19 +34,26 @@ impl Store {
     /// If several nodes have the host name, those that have not left the cluster take precedence.
     pub fn find_node(&self, text: &str) -> Result<&Arc<Node>, LookupError> {
         let is_there = |node: &Node| node.status.state != NodeState::Disconnected;
-        let mut named =
-            self.nodes.values().filter(|node| node.description.hostname == text).collect::<Vec<_>>();
+        let mut named = self
+            .nodes
+            .values()
+            .filter(|node| node.description.hostname == text)
+            .collect::<Vec<_>>();
         if named.iter().any(|node| is_there(node)) {
             named.retain(|node| is_there(node));
         }
         let named = named.into_iter();
-        pick(ObjectKind::Node, text, &self.nodes, named, |node| node.id.to_string())
+        pick(ObjectKind::Node, text, &self.nodes, named, |node| {
+            node.id.to_string()
+        })
     }
 
     /// Finds a network by ID, name or ID prefix. Fails if no network or several networks match.
     pub fn find_network(&self, text: &str) -> Result<&Arc<Network>, LookupError> {
         let named = self.network_by_name(text).into_iter();
-        let found = pick(ObjectKind::Network, text, &self.networks, named, |network| network.id.to_string())?;
+        let found = pick(ObjectKind::Network, text, &self.networks, named, |network| {
+            network.id.to_string()
+        })?;
         if !found.is_visible() {
             return Err(LookupError::NotFound {
                 kind: ObjectKind::Network,
@@ -71,13 +66,17 @@ impl Store {
     /// Finds a service by ID, name or ID prefix. Fails if no service or several services match.
     pub fn find_service(&self, text: &str) -> Result<&Arc<Service>, LookupError> {
         let named = self.service_by_name(text).into_iter();
-        pick(ObjectKind::Service, text, &self.services, named, |service| service.id.to_string())
+        pick(ObjectKind::Service, text, &self.services, named, |service| {
+            service.id.to_string()
+        })
     }
 
     /// Finds a task by ID, name (`SERVICE.SLOT.TASKID`) or ID prefix. Fails if no task or several tasks match.
     pub fn find_task(&self, text: &str) -> Result<&Arc<Task>, LookupError> {
         let named = self.task_by_id_or_name(text);
-        pick(ObjectKind::Task, text, &self.tasks, named.into_iter(), |task| task.id.to_string())
+        pick(ObjectKind::Task, text, &self.tasks, named.into_iter(), |task| {
+            task.id.to_string()
+        })
     }
 
     /// Finds the task that a container reference identifies. Fails if no task or several tasks match.
@@ -91,7 +90,11 @@ impl Store {
     /// - A unique prefix of a task ID or container ID.
     pub fn find_container(&self, text: &str) -> Result<&Arc<Task>, LookupError> {
         let whole = self.last_in_slot(text).or_else(|| self.task_by_id_or_name(text));
-        let on_host = if whole.is_none() { self.last_on_host(text) } else { Vec::new() };
+        let on_host = if whole.is_none() {
+            self.last_on_host(text)
+        } else {
+            Vec::new()
+        };
         let has_container = |task: &&Arc<Task>| {
             let container = task.status.container.as_ref();
             !text.is_empty() && container.is_some_and(|container| container.container_id.starts_with(text))
@@ -100,21 +103,35 @@ impl Store {
             let by_task = with_id_prefix(&self.tasks, text).filter(move |task| !has_container(task));
             by_task.chain(self.tasks().filter(has_container))
         };
-        pick_one(ObjectKind::Container, text, whole.into_iter().chain(on_host), by_prefix, |task| task.name())
+        pick_one(
+            ObjectKind::Container,
+            text,
+            whole.into_iter().chain(on_host),
+            by_prefix,
+            |task| task.name(),
+        )
     }
 
     /// Returns the task with exactly this ID or name.
     fn task_by_id_or_name(&self, text: &str) -> Option<&Arc<Task>> {
         let id = text.rsplit('.').next()?;
-        self.task(id.parse().ok()?).filter(|task| id == text || task.name() == text)
+        self.task(id.parse().ok()?)
+            .filter(|task| id == text || task.name() == text)
     }
 
     /// Resolves a reference of the form `SERVICE.HOSTNAME` to the task of a global service on that host. Several nodes
     /// may have the same host name, so the result contains one task for each matching node.
     fn last_on_host(&self, text: &str) -> Vec<&Arc<Task>> {
-        let Some((service, hostname)) = text.split_once('.') else { return Vec::new() };
-        let nodes = self.nodes.values().filter(|node| node.description.hostname == hostname);
-        nodes.filter_map(|node| self.last_in_slot(&format!("{service}.{}", node.id))).collect()
+        let Some((service, hostname)) = text.split_once('.') else {
+            return Vec::new();
+        };
+        let nodes = self
+            .nodes
+            .values()
+            .filter(|node| node.description.hostname == hostname);
+        nodes
+            .filter_map(|node| self.last_in_slot(&format!("{service}.{}", node.id)))
+            .collect()
     }
 
     /// Resolves a reference of the form `SERVICE.SLOT`, such as `web.2`, to that replica's newest running task. If none
@@ -141,7 +158,13 @@ pub(super) fn pick<'a, K: Ord, T>(
     if let Some(found) = text.parse().ok().and_then(|id: Id<K>| all.get(&id)) {
         return Ok(found);
     }
-    pick_one(kind, text, named, || with_id_prefix(all, text), |object| id_of(object))
+    pick_one(
+        kind,
+        text,
+        named,
+        || with_id_prefix(all, text),
+        |object| id_of(object),
+    )
 }
 
 /// Selects the single object that `text` identifies. Fails if there is no match or more than one.
@@ -164,7 +187,11 @@ pub fn pick_one<T, B: IntoIterator<Item = T>>(
         Some(one) if found.is_empty() => Ok(one),
         Some(last) => {
             let ids = found.iter().chain([&last]).map(name_of).collect();
-            Err(LookupError::Ambiguous { kind, text: shown(), ids })
+            Err(LookupError::Ambiguous {
+                kind,
+                text: shown(),
+                ids,
+            })
         }
         None => Err(LookupError::NotFound { kind, text: shown() }),
     }
@@ -175,7 +202,10 @@ fn with_id_prefix<'a, K: Ord, T>(
     all: &'a imbl::OrdMap<Id<K>, Arc<T>>,
     text: &str,
 ) -> impl Iterator<Item = &'a Arc<T>> + use<'a, K, T> {
-    prefix_range(text).into_iter().flat_map(|range| all.range(range)).map(|(_, object)| object)
+    prefix_range(text)
+        .into_iter()
+        .flat_map(|range| all.range(range))
+        .map(|(_, object)| object)
 }
 
 /// Maximum number of candidates that an ambiguity error lists.
@@ -187,28 +217,8 @@ fn prefix_range<K>(prefix: &str) -> Option<std::ops::RangeInclusive<Id<K>>> {
         return None;
     }
     let low = format!("{prefix:0<ID_LEN$}").parse::<Id<K>>().ok()?;
-    let high = format!("{prefix:z<ID_LEN$}").parse().unwrap_or(Id::from_bits(u128::MAX));
+    let high = format!("{prefix:z<ID_LEN$}")
+        .parse()
+        .unwrap_or(Id::from_bits(u128::MAX));
     Some(low..=high)
-}
-
-impl ObjectKind {
-    /// Returns the name of this object kind as it appears in messages, such as `node`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Network => "network",
-            Self::Service => "service",
-            Self::Task => "task",
-            Self::Container => "container",
-            Self::Secret => "secret",
-            Self::Config => "config",
-            Self::User => "user",
-        }
-    }
-}
-
-impl std::fmt::Display for ObjectKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.as_str())
-    }
 }

@@ -3,22 +3,24 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
+use mesh_model::encryption::Stage;
+use mesh_model::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
+use mesh_model::object::{
+    Backups, Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task,
+};
+use mesh_model::port::{Port, Protocol};
+use mesh_model::spec::RaftTicks;
+use mesh_model::version::{ClusterVersion, VersionRange};
 
 use super::{ContentTable, Key, Object, Store};
-use crate::encryption::Stage;
-use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
-use crate::label::ENCRYPTED;
-use crate::object::{Backups, Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task};
-use crate::port::{Port, Protocol};
-use crate::spec::RaftTicks;
-use crate::version::{ClusterVersion, VersionRange};
 
 impl Store {
     /// Returns the cluster's Raft timing, or the default if the store has no cluster yet.
     pub fn raft_ticks(&self) -> RaftTicks {
-        self.cluster().map_or(RaftTicks::DEFAULT, |cluster| cluster.spec.raft_ticks)
+        self.cluster()
+            .map_or(RaftTicks::DEFAULT, |cluster| cluster.spec.raft_ticks)
     }
 
     /// Returns the index of the last applied log entry, or 0 for an empty store.
@@ -33,34 +35,13 @@ impl Store {
 
     /// Returns the cluster's version, or the version of a new cluster if the store has no cluster yet.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.cluster().map_or(VersionRange::SUPPORTED.max, |cluster| cluster.version)
+        self.cluster()
+            .map_or(VersionRange::SUPPORTED.max, |cluster| cluster.version)
     }
 
     /// Returns the current stage of cluster-wide encryption.
     pub fn encryption(&self) -> Stage {
         self.cluster().map_or(Stage::Off, |cluster| cluster.encryption)
-    }
-
-    /// Returns whether the cluster's spec turns encryption on.
-    pub fn wants_encryption(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.spec.labels.parsed().encryption)
-    }
-
-    /// Returns whether traffic to `task` in `network` is encrypted even while cluster-wide encryption is off.
-    pub fn is_always_encrypted(&self, task: &Task, network: NetworkId) -> bool {
-        let is_encrypted = |id| self.network(id).is_some_and(|it| it.spec.labels.contains_key(ENCRYPTED));
-        // The gateway's traffic is encrypted like that of a published port.
-        is_encrypted(network)
-            || (network == GATEWAY_NETWORK && self.ingress.is_some_and(is_encrypted))
-            || (self.global_networks().any(|id| id == network)
-                && task.endpoints.iter().any(|endpoint| is_encrypted(endpoint.network)))
-    }
-
-    /// Returns the host names of the members that are reachable only through the tunnel.
-    pub fn tunnel_only_nodes(&self) -> Vec<String> {
-        let members = self.nodes().filter(|node| node.status.state != NodeState::Disconnected);
-        let numbered = members.filter(|node| node.status.assigned_number.is_some());
-        numbered.map(|node| node.description.hostname.clone()).collect()
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
@@ -69,7 +50,8 @@ impl Store {
 
     /// Returns the hostname of a node, or its ID if the node has been removed.
     pub fn hostname(&self, node: NodeId) -> String {
-        self.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+        self.node(node)
+            .map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
 
     /// Returns the network with this ID, even if it is marked as removed.
@@ -117,15 +99,26 @@ impl Store {
 
     /// Returns the tasks that own an address in `network`.
     pub fn network_tasks(&self, network: NetworkId) -> impl Iterator<Item = &Arc<Task>> {
-        self.network_addresses(network).filter_map(|(_, owner)| match owner {
-            Key::Task(task) => self.task(task),
-            _ => None,
-        })
+        self.network_addresses(network)
+            .filter_map(|(_, owner)| match owner {
+                Key::Task(task) => self.task(task),
+                _ => None,
+            })
     }
 
     /// Returns all services in ID order.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values()
+    }
+
+    /// Returns the services that were removed, but still have tasks.
+    pub(crate) fn removed_services(&self) -> &OrdSet<ServiceId> {
+        &self.removed_services
+    }
+
+    /// Returns the [stale](mesh_model::object::NodeStatus::is_stale) nodes that can delay the replacement of tasks.
+    pub(crate) fn stale_nodes(&self) -> &OrdSet<NodeId> {
+        &self.stale_nodes
     }
 
     /// Returns all tasks in ID order.
@@ -135,12 +128,16 @@ impl Store {
 
     /// Returns the service with this name, ignoring case.
     pub fn service_by_name(&self, name: &str) -> Option<&Arc<Service>> {
-        self.service_names.get(&*name.to_ascii_lowercase()).and_then(|id| self.services.get(id))
+        self.service_names
+            .get(&*name.to_ascii_lowercase())
+            .and_then(|id| self.services.get(id))
     }
 
     /// Returns the network with this name, ignoring case.
     pub fn network_by_name(&self, name: &str) -> Option<&Arc<Network>> {
-        self.network_names.get(&name.to_ascii_lowercase()).and_then(|id| self.networks.get(id))
+        self.network_names
+            .get(&name.to_ascii_lowercase())
+            .and_then(|id| self.networks.get(id))
     }
 
     /// Returns the ingress network, which carries traffic to published ports.
@@ -155,19 +152,25 @@ impl Store {
 
     /// Returns the ingress and gateway networks, which every node receives.
     pub(crate) fn global_networks(&self) -> impl Iterator<Item = NetworkId> {
-        self.ingress.into_iter().chain(self.gateway_network().map(|network| network.id))
+        self.ingress
+            .into_iter()
+            .chain(self.gateway_network().map(|network| network.id))
     }
 
     /// Returns a service's tasks, sorted by slot and then by ID.
     pub fn service_tasks(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         let range = (service, 0, TaskId::from_bits(0))..=(service, u32::MAX, TaskId::from_bits(u128::MAX));
-        self.slots.range(range).filter_map(|(_, _, task)| self.task(*task))
+        self.slots
+            .range(range)
+            .filter_map(|(_, _, task)| self.task(*task))
     }
 
     /// Returns the tasks in one slot (replica number) of a service, in ID order.
     pub fn slot_tasks(&self, service: ServiceId, slot: u32) -> impl Iterator<Item = &Arc<Task>> {
         let range = (service, slot, TaskId::from_bits(0))..=(service, slot, TaskId::from_bits(u128::MAX));
-        self.slots.range(range).filter_map(|(_, _, task)| self.task(*task))
+        self.slots
+            .range(range)
+            .filter_map(|(_, _, task)| self.task(*task))
     }
 
     /// Returns the tasks placed on a node, in ID order.
@@ -179,7 +182,9 @@ impl Store {
     /// Returns the services attached to `network`. For the ingress network, these are the services that publish a port.
     pub fn network_services(&self, network: NetworkId) -> impl Iterator<Item = &Arc<Service>> {
         let range = (network, ServiceId::from_bits(0))..=(network, ServiceId::from_bits(u128::MAX));
-        self.service_networks.range(range).filter_map(|(_, service)| self.services.get(service))
+        self.service_networks
+            .range(range)
+            .filter_map(|(_, service)| self.services.get(service))
     }
 
     /// Returns the addresses in use in `network` in ascending order, with their owners. The owner is a task, a service
@@ -196,7 +201,9 @@ impl Store {
     ) -> impl Iterator<Item = (IpAddr, Key)> {
         let last = std::net::Ipv6Addr::from_bits(u128::MAX).into();
         let range = (network, first)..=(network, last);
-        self.addresses.range(range).map(|((_, address), owner)| (*address, *owner))
+        self.addresses
+            .range(range)
+            .map(|((_, address), owner)| (*address, *owner))
     }
 
     /// Returns the task, service or network that owns `address` in `network`.
@@ -211,19 +218,27 @@ impl Store {
 
     /// Returns the service that publishes the port in ingress mode.
     pub fn ingress_port_owner(&self, port: Port, protocol: Protocol) -> Option<&Arc<Service>> {
-        self.ingress_ports.get(&(port, protocol)).and_then(|id| self.services.get(id))
+        self.ingress_ports
+            .get(&(port, protocol))
+            .and_then(|id| self.services.get(id))
     }
 
     /// Returns the services that publish the port in host mode.
     pub fn host_port_owners(&self, port: Port, protocol: Protocol) -> impl Iterator<Item = &Arc<Service>> {
         let range =
             (port, protocol, ServiceId::from_bits(0))..=(port, protocol, ServiceId::from_bits(u128::MAX));
-        self.host_ports.range(range).filter_map(|(_, _, service)| self.services.get(service))
+        self.host_ports
+            .range(range)
+            .filter_map(|(_, _, service)| self.services.get(service))
     }
 
     /// Returns the next ID to allocate to an endpoint, which is a task's attachment to a network.
     pub fn next_endpoint(&self) -> EndpointId {
-        EndpointId(self.cluster.as_ref().map_or(1, |cluster| cluster.next_endpoint.max(1)))
+        EndpointId(
+            self.cluster
+                .as_ref()
+                .map_or(1, |cluster| cluster.next_endpoint.max(1)),
+        )
     }
 
     /// Returns whether `self` and `other` contain the same objects, compared by pointer.
@@ -233,7 +248,10 @@ impl Store {
     pub(crate) fn has_same_objects(&self, other: &Self) -> bool {
         fn same<K: Ord, T>(one: &OrdMap<K, Arc<T>>, other: &OrdMap<K, Arc<T>>) -> bool {
             one.len() == other.len()
-                && one.values().zip(other.values()).all(|(one, other)| Arc::ptr_eq(one, other))
+                && one
+                    .values()
+                    .zip(other.values())
+                    .all(|(one, other)| Arc::ptr_eq(one, other))
         }
         // Compare the `Cluster` objects by version, because their pointers can differ. Allocating an ID increments a
         // counter in `Cluster`, which makes each store copy the object.
@@ -277,5 +295,17 @@ impl Store {
     /// Such a cluster does nothing that the original may also be doing outside itself.
     pub fn is_rehearsal(&self) -> bool {
         self.backups().is_some_and(|it| it.original_nodes.is_some())
+    }
+
+    /// Returns the node with this ID, unless it has left the cluster.
+    pub(crate) fn member(&self, id: NodeId) -> Option<&Arc<Node>> {
+        self.node(id)
+            .filter(|node| node.status.state != NodeState::Disconnected)
+    }
+
+    /// Returns the task's node if that node is down.
+    pub fn down_node(&self, task: &Task) -> Option<&Arc<Node>> {
+        self.node(task.node?)
+            .filter(|node| node.status.state == NodeState::Down)
     }
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use mesh_model::content::Secret;
+use mesh_model::id::ServiceId;
+use mesh_model::object::Service;
+use mesh_model::port::{Port, Protocol};
+use mesh_model::spec::ServiceSpec;
 use mesh_route::{Host, Route};
 
 use super::{Store, UniqueValue};
-use crate::content::Secret;
-use crate::id::{NodeId, ServiceId};
-use crate::object::{Node, NodeState, Service};
-use crate::port::{Port, Protocol};
-use crate::spec::{Constraint, ServiceSpec};
 
 /// The services that have each key. A key without services has no entry.
 type Users<K> = OrdMap<K, OrdSet<ServiceId>>;
@@ -44,7 +44,11 @@ impl RouteIndex {
                 continue;
             };
             mark(&mut self.services, *id, is_added);
-            mark(&mut self.fallbacks, *id, is_added && spec.routing().fallback.is_some());
+            mark(
+                &mut self.fallbacks,
+                *id,
+                is_added && spec.routing().fallback.is_some(),
+            );
             for route in &spec.routing().routes {
                 mark_user(&mut self.hosts, &route.host, *id, is_added);
             }
@@ -52,13 +56,6 @@ impl RouteIndex {
                 mark_user(&mut self.passwords, name, *id, is_added);
             }
         }
-    }
-}
-
-impl Node {
-    pub(crate) fn suits_gateway(&self, constraint: Option<&str>) -> bool {
-        self.status.state != NodeState::Disconnected
-            && constraint.is_none_or(|text| text.parse::<Constraint>().is_ok_and(|it| it.matches(self)))
     }
 }
 
@@ -70,27 +67,13 @@ impl Store {
 
     /// Returns the gateway's HTTP and HTTPS ports.
     pub fn gateway_ports(&self) -> [u16; 2] {
-        self.cluster().map_or([80, 443], |cluster| cluster.spec.labels.parsed().gateway.ports())
+        self.cluster()
+            .map_or([80, 443], |cluster| cluster.spec.labels.parsed().gateway.ports())
     }
 
-    /// Returns the value of [`crate::label::READINESS_PORT`].
+    /// Returns the value of [`mesh_model::label::READINESS_PORT`].
     pub(crate) fn readiness_port(&self) -> Option<u16> {
         self.cluster()?.spec.labels.parsed().gateway.readiness_port
-    }
-
-    /// Returns whether `node` runs the gateway, and therefore receives private keys. An invalid constraint matches no node.
-    pub fn is_gateway_node(&self, node: NodeId) -> bool {
-        self.has_gateway() && self.node(node).is_some_and(|node| self.may_run_gateway(node))
-    }
-
-    /// Returns whether `node` runs the gateway whenever a route exists.
-    pub fn may_run_gateway(&self, node: &Node) -> bool {
-        let constraint = self.cluster().and_then(|it| it.spec.labels.parsed().gateway.constraint.as_deref());
-        node.suits_gateway(constraint)
-    }
-
-    pub fn gateway_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
-        self.nodes().filter(|node| self.has_gateway() && self.may_run_gateway(node))
     }
 
     /// Returns the services that have a route or are the fallback.
@@ -113,12 +96,16 @@ impl Store {
         &'a self,
         host: &Host,
     ) -> impl Iterator<Item = (&'a Arc<Service>, &'a Route)> + use<'a> {
-        self.routes.hosts.get_key_value(host).into_iter().flat_map(move |(host, services)| {
-            let services = services.iter().filter_map(|id| self.service(*id));
-            let routes =
-                services.flat_map(|it| it.spec.routing().routes.iter().map(move |route| (it, route)));
-            routes.filter(move |(_, route)| route.host == *host)
-        })
+        self.routes
+            .hosts
+            .get_key_value(host)
+            .into_iter()
+            .flat_map(move |(host, services)| {
+                let services = services.iter().filter_map(|id| self.service(*id));
+                let routes =
+                    services.flat_map(|it| it.spec.routing().routes.iter().map(move |route| (it, route)));
+                routes.filter(move |(_, route)| route.host == *host)
+            })
     }
 
     /// Returns the routes of `host` and of its wildcard.
@@ -126,13 +113,15 @@ impl Store {
         &'a self,
         host: &Host,
     ) -> impl Iterator<Item = (&'a Arc<Service>, &'a Route)> + use<'a> {
-        self.host_routes(host).chain(host.wildcard().into_iter().flat_map(|it| self.host_routes(&it)))
+        self.host_routes(host)
+            .chain(host.wildcard().into_iter().flat_map(|it| self.host_routes(&it)))
     }
 
     /// Returns the services that publish the TCP `port`, in either mode.
     pub(crate) fn tcp_publishers(&self, port: u16) -> impl Iterator<Item = &Arc<Service>> {
         Port::new(port).into_iter().flat_map(|port| {
-            self.host_port_owners(port, Protocol::Tcp).chain(self.ingress_port_owner(port, Protocol::Tcp))
+            self.host_port_owners(port, Protocol::Tcp)
+                .chain(self.ingress_port_owner(port, Protocol::Tcp))
         })
     }
 
@@ -144,10 +133,17 @@ impl Store {
     ) -> Option<(UniqueValue, &'a ServiceSpec)> {
         let other = |service: &'a Arc<Service>| (service.spec.name != spec.name).then_some(&service.spec);
         let routes = spec.routing().routes.iter().filter_map(|route| {
-            let mut same = self.host_routes(&route.host).filter(|(_, it)| it.path == route.path);
-            same.find_map(|(it, _)| other(it)).map(|owner| (UniqueValue::Route(route.to_string()), owner))
+            let mut same = self
+                .host_routes(&route.host)
+                .filter(|(_, it)| it.path == route.path);
+            same.find_map(|(it, _)| other(it))
+                .map(|owner| (UniqueValue::Route(route.to_string()), owner))
         });
-        let fallback = spec.routing().fallback.and(self.fallback_service()).and_then(other);
+        let fallback = spec
+            .routing()
+            .fallback
+            .and(self.fallback_service())
+            .and_then(other);
         let ports = self.gateway_ports().into_iter().filter_map(|port| {
             let owner = match (spec.publishes_tcp(port), spec.uses_gateway()) {
                 (true, true) => spec,
@@ -157,21 +153,18 @@ impl Store {
             };
             Some((UniqueValue::Port(Port::new(port)?, Protocol::Tcp), owner))
         });
-        routes.chain(fallback.map(|owner| (UniqueValue::Fallback, owner))).chain(ports).next()
-    }
-
-    /// Returns the secret that `mesh.route.certificate` names for `host`. If several services name one, the newest
-    /// secret wins, so that they can move to a new certificate one by one.
-    pub fn host_certificate_secret(&self, host: &Host) -> Option<&Arc<Secret>> {
-        let names = self
-            .host_routes(host)
-            .filter_map(|(it, _)| it.spec.labels.parsed().routes.certificates.get(host));
-        names.filter_map(|name| self.secrets.by_name(name)).max_by_key(|secret| secret.meta.created_version)
+        routes
+            .chain(fallback.map(|owner| (UniqueValue::Fallback, owner)))
+            .chain(ports)
+            .next()
     }
 
     /// Returns the secrets for basic authentication, with the names under which the routes know them.
     pub(crate) fn password_secrets(&self) -> impl Iterator<Item = (&String, &Arc<Secret>)> {
-        self.routes.passwords.keys().filter_map(|name| Some((name, self.secrets.by_name(name)?)))
+        self.routes
+            .passwords
+            .keys()
+            .filter_map(|name| Some((name, self.secrets.by_name(name)?)))
     }
 
     /// Returns whether the routes of both stores name the same secrets for basic authentication.

@@ -4,19 +4,22 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use mesh_model::content::{Config, Secret};
+use mesh_model::format::{DecodeError, decode};
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::object::{
+    Backups, Certificate, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet,
+};
+use mesh_model::spec::TaskSpec;
+use mesh_model::version::{ClusterVersion, FIRST_VERSION};
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
-use super::format::{self, DecodeError, SNAPSHOT_MAX};
 use super::kept_addresses::KeptAddress;
 use super::{AuditRecord, Change, Delta, Store};
-use crate::content::{Config, Secret};
-use crate::id::{NetworkId, ServiceId};
-use crate::object::{
-    Backups, Certificate, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet,
-};
-use crate::spec::TaskSpec;
-use crate::version::{ClusterVersion, FIRST_VERSION};
+
+/// Maximum size of an encoded snapshot, in bytes.
+pub const SNAPSHOT_MAX: usize = 4 << 30;
 
 /// Returns whether `snapshot` is older than the first supported cluster version. Decodes only that version.
 fn is_obsolete(snapshot: &[u8]) -> bool {
@@ -116,14 +119,21 @@ impl Store {
             configs: self.configs.iter().cloned().collect(),
             services: self.services.values().cloned().collect(),
             tasks: self.tasks.values().cloned().collect(),
-            cursors: self.cursors.iter().map(|(network, address)| (*network, *address)).collect(),
+            cursors: self
+                .cursors
+                .iter()
+                .map(|(network, address)| (*network, *address))
+                .collect(),
             kept: self.kept.iter().copied().collect(),
             volume_sets: self.volume_sets().cloned().collect(),
             volumes: self.volumes().map(|volume| Volume::clone(volume)).collect(),
             certificates: self.certificates().map(|it| Certificate::clone(it)).collect(),
             revisions: self.revisions.values().cloned().collect(),
             backups: self.backups.as_deref().cloned(),
-            audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
+            audit: self
+                .audit_after(0)
+                .map(|(sequence, record)| (sequence, record.clone()))
+                .collect(),
         })
     }
 
@@ -132,35 +142,65 @@ impl Store {
     /// Fails if the snapshot needs another meshd, the data is corrupt, a uniqueness check fails or the digest does not
     /// match.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let contents: SnapshotBody = format::decode(bytes, SNAPSHOT_MAX)
-            .map_err(|error| if is_obsolete(bytes) { DecodeError::Obsolete } else { error })?;
+        let contents: SnapshotBody = decode(bytes, SNAPSHOT_MAX).map_err(|error| {
+            if is_obsolete(bytes) {
+                DecodeError::Obsolete
+            } else {
+                error
+            }
+        })?;
         let (cluster, digest) = (contents.cluster.clone(), contents.digest);
-        let mut store = Self { cluster: cluster.clone(), ..Self::default() };
+        let mut store = Self {
+            cluster: cluster.clone(),
+            ..Self::default()
+        };
         store.fill(contents)?;
         store.cluster = cluster;
         if store.digest() == digest {
             Ok(store)
         } else {
-            Err(DecodeError::Damaged { reason: "the snapshot does not match its stored digest".into() })
+            Err(DecodeError::Damaged {
+                reason: "the snapshot does not match its stored digest".into(),
+            })
         }
     }
 
     fn fill(&mut self, contents: SnapshotBody) -> Result<(), DecodeError> {
         for node in contents.nodes {
-            self.apply_change(Change::Node(Delta { old: None, new: Some(node) }));
+            self.apply_change(Change::Node(Delta {
+                old: None,
+                new: Some(node),
+            }));
         }
-        self.volumes.extend(contents.volumes.into_iter().map(|volume| (volume.key(), Arc::new(volume))));
+        self.volumes.extend(
+            contents
+                .volumes
+                .into_iter()
+                .map(|volume| (volume.key(), Arc::new(volume))),
+        );
         for network in contents.networks {
-            self.load_object(Change::Network(Delta { old: None, new: Some(network) }))?;
+            self.load_object(Change::Network(Delta {
+                old: None,
+                new: Some(network),
+            }))?;
         }
         for secret in contents.secrets {
-            self.load_object(Change::Secret(Delta { old: None, new: Some(secret) }))?;
+            self.load_object(Change::Secret(Delta {
+                old: None,
+                new: Some(secret),
+            }))?;
         }
         for config in contents.configs {
-            self.load_object(Change::Config(Delta { old: None, new: Some(config) }))?;
+            self.load_object(Change::Config(Delta {
+                old: None,
+                new: Some(config),
+            }))?;
         }
         for service in contents.services {
-            self.load_object(Change::Service(Delta { old: None, new: Some(service) }))?;
+            self.load_object(Change::Service(Delta {
+                old: None,
+                new: Some(service),
+            }))?;
         }
         // Make tasks with equal specs share one `Arc`, to save memory. `specs` holds the shared copy for each service
         // and spec version.
@@ -171,15 +211,29 @@ impl Store {
             if *known == task.spec {
                 Arc::make_mut(&mut task).spec = known.clone();
             }
-            self.load_object(Change::Task(Delta { old: None, new: Some(task) }))?;
+            self.load_object(Change::Task(Delta {
+                old: None,
+                new: Some(task),
+            }))?;
         }
         for set in contents.volume_sets {
-            self.load_object(Change::VolumeSet(Delta { old: None, new: Some(set) }))?;
+            self.load_object(Change::VolumeSet(Delta {
+                old: None,
+                new: Some(set),
+            }))?;
         }
         for certificate in contents.certificates {
-            self.apply_change(Change::Certificate(Delta { old: None, new: Some(Arc::new(certificate)) }));
+            self.apply_change(Change::Certificate(Delta {
+                old: None,
+                new: Some(Arc::new(certificate)),
+            }));
         }
-        self.revisions.extend(contents.revisions.into_iter().map(|revision| (revision.key(), revision)));
+        self.revisions.extend(
+            contents
+                .revisions
+                .into_iter()
+                .map(|revision| (revision.key(), revision)),
+        );
         self.backups = contents.backups.map(Arc::new);
         self.cursors = contents.cursors.into_iter().collect();
         for address in contents.kept {
@@ -193,7 +247,9 @@ impl Store {
     }
 
     fn load_object(&mut self, change: Change) -> Result<(), DecodeError> {
-        let damaged = |conflict: super::Conflict| DecodeError::Damaged { reason: conflict.to_string() };
+        let damaged = |conflict: super::Conflict| DecodeError::Damaged {
+            reason: conflict.to_string(),
+        };
         // Reset the counters that allocate VNIs and endpoint IDs. `check_unique` assumes that an ID below the counter
         // has already been used, and rejects it. That assumption is wrong here, because objects are not loaded in
         // allocation order.

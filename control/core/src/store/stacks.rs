@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use mesh_model::id::ServiceId;
+use mesh_model::object::{Revision, Service};
+use mesh_model::spec::{ServiceSpec, TaskSpec};
+
 use super::Store;
-use crate::id::ServiceId;
-use crate::object::{Revision, Service};
-use crate::spec::{ServiceSpec, TaskSpec};
 
 impl Store {
     /// Returns the kept revisions of `stack`, oldest first.
@@ -20,19 +21,31 @@ impl Store {
     /// Returns the services that have the label of `stack`, whether or not a revision has them.
     pub fn stack_services<'a>(&'a self, stack: &str) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
         let [first, last] = [0, u128::MAX].map(|bits| (Arc::from(stack), ServiceId::from_bits(bits)));
-        self.stack_services.range(first..=last).filter_map(|(_, id)| self.service(*id))
+        self.stack_services
+            .range(first..=last)
+            .filter_map(|(_, id)| self.service(*id))
     }
 
     /// Returns the specs of the services, and those that the rollback of a service or stack can restore.
     pub(crate) fn restorable_specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        let own = self.services().flat_map(|it| [&it.spec].into_iter().chain(it.previous_spec.as_deref()));
-        own.chain(self.revisions.values().flat_map(|it| &it.members).map(|member| &member.spec))
+        let own = self
+            .services()
+            .flat_map(|it| [&it.spec].into_iter().chain(it.previous_spec.as_deref()));
+        own.chain(
+            self.revisions
+                .values()
+                .flat_map(|it| &it.members)
+                .map(|member| &member.spec),
+        )
     }
 
     /// Returns the task specs whose images, secrets and other resources must be kept: those of the services and the
     /// unfinished tasks, and those that a rollback can restore.
     pub fn needed_task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
-        let tasks = self.tasks().filter(|task| !task.status.state.is_final()).map(|task| &*task.spec);
+        let tasks = self
+            .tasks()
+            .filter(|task| !task.status.state.is_final())
+            .map(|task| &*task.spec);
         self.restorable_specs().map(|spec| &spec.task).chain(tasks)
     }
 

@@ -3,19 +3,22 @@
 
 use std::sync::Arc;
 
-use minicbor::{Decode, Encode};
-
-use super::audit::AuditRecord;
-use super::format::{self, DecodeError, TRANSACTION_MAX};
-use crate::content::{Config, Secret};
-use crate::id::{
+use mesh_model::content::{Config, Secret};
+use mesh_model::format::{DecodeError, decode};
+use mesh_model::id::{
     CertificateKey, ConfigId, NetworkId, NodeId, RevisionKey, SecretId, ServiceId, TaskId, VolumeKey,
     VolumeSetId,
 };
-use crate::object::{
+use mesh_model::object::{
     Backups, Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet,
 };
-use crate::time::Timestamp;
+use mesh_model::time::Timestamp;
+use minicbor::{Decode, Encode};
+
+use super::audit::AuditRecord;
+
+/// Maximum size of an encoded transaction, in bytes.
+pub const TRANSACTION_MAX: usize = 16 << 20;
 
 /// A list of writes that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
@@ -159,7 +162,10 @@ impl Delta<Network> {
     #[must_use]
     pub fn client_view(&self) -> Self {
         let seen = |side: &Option<Arc<Network>>| side.clone().filter(|network| network.is_visible());
-        Self { old: seen(&self.old), new: seen(&self.new) }
+        Self {
+            old: seen(&self.old),
+            new: seen(&self.new),
+        }
     }
 }
 
@@ -234,7 +240,7 @@ pub enum UniqueValue {
     #[error("the fallback")]
     Fallback,
     #[error("published port {0}/{1}")]
-    Port(crate::port::Port, crate::port::Protocol),
+    Port(mesh_model::port::Port, mesh_model::port::Protocol),
 }
 
 impl Transaction {
@@ -245,14 +251,17 @@ impl Transaction {
 
     /// Decodes a Raft log entry. Fails if it is too large, needs a newer meshd or is corrupt.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        format::decode(bytes, TRANSACTION_MAX)
+        decode(bytes, TRANSACTION_MAX)
     }
 }
 
 impl Write {
     /// Returns a write that creates `object`, and conflicts if it already exists.
     pub fn create(object: Object) -> Self {
-        Self::Put { object, expect: Expect::New }
+        Self::Put {
+            object,
+            expect: Expect::New,
+        }
     }
 
     /// Returns a write that replaces an object. The write fails with a conflict unless the stored version equals the
@@ -356,4 +365,15 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate, Revision, Backups);
+object_from!(
+    Cluster,
+    Node,
+    Network,
+    Service,
+    Task,
+    VolumeSet,
+    Volume,
+    Certificate,
+    Revision,
+    Backups
+);

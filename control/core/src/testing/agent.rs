@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::Disk;
-use crate::assignment::{
+use mesh_model::assignment::{
     AssignmentDigest, AssignmentSet, AssignmentUpdate, EndpointView, GapError, HeldTask,
 };
-use crate::id::TaskId;
-use crate::object::{ContainerStatus, EndpointId, Health, LocalData, Task, TaskCause, TaskState, TaskStatus};
-use crate::time::Timestamp;
+use mesh_model::id::TaskId;
+use mesh_model::object::{
+    ContainerStatus, EndpointId, Health, LocalData, Task, TaskCause, TaskState, TaskStatus,
+};
+use mesh_model::time::Timestamp;
+
+use super::Disk;
 
 /// The simulated behaviour of a fake agent's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +84,16 @@ pub struct FakeAgent {
 impl FakeAgent {
     /// Returns the tasks that are running on the node.
     pub fn running(&self) -> impl Iterator<Item = &Task> {
-        let is_running = |id| self.states.get(id).is_some_and(|status| status.state == TaskState::Running);
-        self.set.tasks.iter().filter(move |(id, _)| is_running(*id)).map(|(_, task)| task)
+        let is_running = |id| {
+            self.states
+                .get(id)
+                .is_some_and(|status| status.state == TaskState::Running)
+        };
+        self.set
+            .tasks
+            .iter()
+            .filter(move |(id, _)| is_running(*id))
+            .map(|(_, task)| task)
     }
 
     /// Returns the agent's current assignments.
@@ -97,7 +108,10 @@ impl FakeAgent {
 
     /// Returns the version and digest of the agent's assignments, or `None` if it has received none.
     pub fn held(&self) -> Option<AssignmentDigest> {
-        let held = AssignmentDigest { version: self.version, digest: self.set.digest() };
+        let held = AssignmentDigest {
+            version: self.version,
+            digest: self.set.digest(),
+        };
         Some(held).filter(|held| held.version > 0)
     }
 
@@ -124,8 +138,14 @@ impl FakeAgent {
             return None;
         }
         self.number += 1;
-        self.unacknowledged
-            .push_back((self.number, statuses.iter().map(|(id, status)| (*id, status.state)).collect()));
+        let mut stored = statuses.clone();
+        for (_, status) in &mut stored {
+            status.convert_from_version_4();
+        }
+        self.unacknowledged.push_back((
+            self.number,
+            stored.iter().map(|(id, status)| (*id, status.state)).collect(),
+        ));
         Some((self.number, statuses))
     }
 
@@ -137,7 +157,10 @@ impl FakeAgent {
     /// Acknowledges all reports up to sequence number `number`, and returns the task states that they contained.
     pub fn acknowledge_up_to(&mut self, number: u64) -> Vec<(TaskId, TaskState)> {
         let count = self.unacknowledged.partition_point(|(sent, _)| *sent <= number);
-        self.unacknowledged.drain(..count).flat_map(|(_, states)| states).collect()
+        self.unacknowledged
+            .drain(..count)
+            .flat_map(|(_, states)| states)
+            .collect()
     }
 
     /// Applies the current assignments to the simulated dataplane and returns their version.
@@ -196,7 +219,12 @@ impl FakeAgent {
         match update {
             AssignmentUpdate::Full { set, .. } => {
                 let is = |id: &EndpointId| set.endpoints.get(id).is_some_and(|view| view.active);
-                self.set.endpoints.keys().filter(|id| was(id) && !is(id)).copied().collect()
+                self.set
+                    .endpoints
+                    .keys()
+                    .filter(|id| was(id) && !is(id))
+                    .copied()
+                    .collect()
             }
             AssignmentUpdate::Increment { changes, .. } => {
                 let is = |new: &Option<EndpointView>| new.as_ref().is_some_and(|view| view.active);
@@ -211,10 +239,27 @@ impl FakeAgent {
         self.due.insert((now, task, state));
     }
 
+    /// Reports that the machine has lost `task`. `state` is `Shutdown`, or `Failed` for an agent of release 0.4.0.
+    pub fn report_lost(&mut self, task: TaskId, state: TaskState, now: Timestamp) {
+        let lost = TaskStatus {
+            message: "lost".to_owned(),
+            err: "the task was lost".to_owned(),
+            cause: Some(TaskCause::Exited),
+            ..status(state, now)
+        };
+        self.states.insert(task, lost);
+        self.unreported.insert(task);
+    }
+
     /// Sets a task's health and queues it for the next report.
     pub fn report_health(&mut self, task: TaskId, health: Health) {
-        let Some(status) = self.states.get_mut(&task) else { return };
-        status.container = Some(ContainerStatus { health, ..status.container.take().unwrap_or_default() });
+        let Some(status) = self.states.get_mut(&task) else {
+            return;
+        };
+        status.container = Some(ContainerStatus {
+            health,
+            ..status.container.take().unwrap_or_default()
+        });
         self.unreported.insert(task);
     }
 
@@ -230,7 +275,12 @@ impl FakeAgent {
     /// Returns the next time at which a task changes state or gets its stop signal.
     pub fn wake_at(&self) -> Option<Timestamp> {
         let signal = self.signals.values().min().copied();
-        self.due.first().map(|(at, _, _)| *at).into_iter().chain(signal).min()
+        self.due
+            .first()
+            .map(|(at, _, _)| *at)
+            .into_iter()
+            .chain(signal)
+            .min()
     }
 
     /// Performs all state transitions and stop signals that are due at `now`.
@@ -238,12 +288,19 @@ impl FakeAgent {
         let signals: Vec<_> = self.signals.extract_if(.., |_, at| *at <= now).collect();
         for (id, at) in signals {
             self.signalled.push(id);
-            let behaviour = self.set.tasks.get(&id).map_or(&self.behaviour, |task| self.behaviour_of(task));
+            let behaviour = self
+                .set
+                .tasks
+                .get(&id)
+                .map_or(&self.behaviour, |task| self.behaviour_of(task));
             self.due.insert((at + behaviour.stop, id, TaskState::Shutdown));
         }
         while let Some((at, id, state)) = self.due.first().copied().filter(|(at, _, _)| *at <= now) {
             self.due.remove(&(at, id, state));
-            let known = self.states.get(&id).map_or(TaskState::Assigned, |status| status.state);
+            let known = self
+                .states
+                .get(&id)
+                .map_or(TaskState::Assigned, |status| status.state);
             if state > known && !known.is_final() {
                 // A task that a cluster backup knows as running may have ended long ago.
                 let is_lost =
@@ -252,10 +309,21 @@ impl FakeAgent {
                 let fails = task.is_some_and(|task| is_lost(task) || !self.disk.start(task));
                 let state = if fails { TaskState::Failed } else { state };
                 let has_started = state == TaskState::Running || known == TaskState::Running;
-                let local_data = self.behaviour.local_data.filter(|_| has_started);
-                let container =
-                    local_data.map(|local_data| ContainerStatus { pid: 1, local_data, ..Default::default() });
-                self.states.insert(id, TaskStatus { container, ..status(state, at) });
+                let started = self.set.tasks.get(&id).filter(|_| has_started && !fails);
+                let mounted = started.and_then(|task| self.disk.mount_all(task));
+                let local_data = mounted.or(self.behaviour.local_data.filter(|_| has_started));
+                let container = local_data.map(|local_data| ContainerStatus {
+                    pid: 1,
+                    local_data,
+                    ..Default::default()
+                });
+                self.states.insert(
+                    id,
+                    TaskStatus {
+                        container,
+                        ..status(state, at)
+                    },
+                );
                 self.unreported.insert(id);
                 self.plan(id, at);
             }
@@ -264,12 +332,19 @@ impl FakeAgent {
 
     /// Schedules the task's next state transition.
     fn plan(&mut self, id: TaskId, now: Timestamp) {
-        let Some(task) = self.set.tasks.get(&id) else { return };
-        let state = self.states.get(&id).map_or(TaskState::Assigned, |status| status.state);
+        let Some(task) = self.set.tasks.get(&id) else {
+            return;
+        };
+        let state = self
+            .states
+            .get(&id)
+            .map_or(TaskState::Assigned, |status| status.state);
         if state.is_final() {
             return;
         }
-        let Behaviour { step, ends, breaks, .. } = *self.behaviour_of(task);
+        let Behaviour {
+            step, ends, breaks, ..
+        } = *self.behaviour_of(task);
         let broken = breaks.filter(|(at, _)| state >= *at && state < TaskState::Running);
         let next = match (next_state(task, state), broken) {
             (Some(TaskState::Shutdown), _) => {
@@ -281,15 +356,20 @@ impl FakeAgent {
             (None, None) if state == TaskState::Running => ends.map(|(after, end)| (now + after, end)),
             (None, None) => None,
         };
-        let planned =
-            self.due.iter().any(|(_, of, to)| *of == id && next.is_some_and(|(_, next)| next == *to));
-        self.due.extend(next.filter(|_| !planned).map(|(at, next)| (at, id, next)));
+        let planned = self
+            .due
+            .iter()
+            .any(|(_, of, to)| *of == id && next.is_some_and(|(_, next)| next == *to));
+        self.due
+            .extend(next.filter(|_| !planned).map(|(at, next)| (at, id, next)));
     }
 }
 
 impl FakeAgent {
     fn behaviour_of(&self, task: &Task) -> &Behaviour {
-        self.images.get(&task.spec.container.image).unwrap_or(&self.behaviour)
+        self.images
+            .get(&task.spec.container.image)
+            .unwrap_or(&self.behaviour)
     }
 
     /// Returns the time at which a stopping task gets its stop signal.
@@ -306,7 +386,10 @@ impl FakeAgent {
     /// Schedules a task's stop signal for `at`. Does nothing if the signal is already scheduled for an earlier time or
     /// has been sent.
     fn schedule_stop_signal(&mut self, id: TaskId, at: Timestamp) {
-        let ends = self.due.iter().any(|(_, of, to)| *of == id && *to == TaskState::Shutdown);
+        let ends = self
+            .due
+            .iter()
+            .any(|(_, of, to)| *of == id && *to == TaskState::Shutdown);
         if !ends {
             let signal = self.signals.entry(id).or_insert(at);
             *signal = at.min(*signal);

@@ -7,15 +7,16 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use mesh_model::assignment::AssignmentUpdate;
+use mesh_model::id::{Entropy, NodeId, ServiceId, SessionId, TaskId};
+use mesh_model::object::{Node, Task, TaskState};
+use mesh_model::time::Timestamp;
+
 use super::{FakeAgent, Seeded, init_request, join_request};
-use crate::assignment::AssignmentUpdate;
+use crate::command::refusal::Refusal;
 use crate::command::{self, InitCluster, JoinNode};
-use crate::id::{Entropy, NodeId, ServiceId, SessionId, TaskId};
 use crate::leader::{Actions, Event, Leader};
-use crate::object::{Node, Task, TaskState};
-use crate::refusal::Refusal;
 use crate::store::{Change, Conflict, History, Store, Transaction};
-use crate::time::Timestamp;
 
 /// Time that an agent takes to apply new assignments to its dataplane.
 const APPLY_DELAY: Duration = Duration::from_millis(2);
@@ -232,12 +233,19 @@ impl VirtualCluster {
     /// state.
     pub fn live(&self, service: ServiceId) -> Vec<Task> {
         let live = |task: &&std::sync::Arc<Task>| task.should_run();
-        self.store.service_tasks(service).filter(live).map(|task| Task::clone(task)).collect()
+        self.store
+            .service_tasks(service)
+            .filter(live)
+            .map(|task| Task::clone(task))
+            .collect()
     }
 
     /// Returns the number of the service's tasks that are running and not being stopped.
     pub fn running(&self, service: ServiceId) -> usize {
-        self.live(service).iter().filter(|task| task.status.state == TaskState::Running).count()
+        self.live(service)
+            .iter()
+            .filter(|task| task.status.state == TaskState::Running)
+            .count()
     }
 
     /// Returns the stored node. Panics if it does not exist.
@@ -252,7 +260,10 @@ impl VirtualCluster {
 
     /// Returns the number of agents that have unreported or unacknowledged task statuses.
     pub fn agents_with_pending_reports(&self) -> usize {
-        self.nodes.values().filter(|node| node.agent.has_pending_reports()).count()
+        self.nodes
+            .values()
+            .filter(|node| node.agent.has_pending_reports())
+            .count()
     }
 
     /// Runs the simulation for `span` of virtual time.
@@ -279,12 +290,32 @@ impl VirtualCluster {
     pub fn check_assignments(&self) {
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.session.is_some()) {
             let expected = self.leader.assignments(*id);
-            assert_eq!(node.agent.set().networks, expected.networks, "networks of node {id}");
-            assert_eq!(node.agent.set().endpoints, expected.endpoints, "endpoints of node {id}");
-            assert_eq!(node.agent.set().services, expected.services, "services of node {id}");
+            assert_eq!(
+                node.agent.set().networks,
+                expected.networks,
+                "networks of node {id}"
+            );
+            assert_eq!(
+                node.agent.set().endpoints,
+                expected.endpoints,
+                "endpoints of node {id}"
+            );
+            assert_eq!(
+                node.agent.set().services,
+                expected.services,
+                "services of node {id}"
+            );
             assert_eq!(node.agent.set().peers, expected.peers, "peers of node {id}");
-            assert_eq!(node.agent.set().managers, expected.managers, "managers as node {id} has them");
-            assert_eq!(node.agent.set().role_spec, expected.role_spec, "role_spec of node {id}");
+            assert_eq!(
+                node.agent.set().managers,
+                expected.managers,
+                "managers as node {id} has them"
+            );
+            assert_eq!(
+                node.agent.set().role_spec,
+                expected.role_spec,
+                "role_spec of node {id}"
+            );
             assert_eq!(node.agent.set().digest(), expected.digest(), "tasks of node {id}");
         }
     }
@@ -313,7 +344,9 @@ impl VirtualCluster {
     }
 
     fn apply_next(&mut self) {
-        let Some((_, transaction)) = self.log.pop_front() else { return };
+        let Some((_, transaction)) = self.log.pop_front() else {
+            return;
+        };
         let roll = if self.loss == 0 { 100 } else { self.below(100) };
         let mut settled = None;
         if roll >= self.loss / 2 {
@@ -336,12 +369,28 @@ impl VirtualCluster {
         {
             self.leader_work += super::WORK.get();
         }
-        let Actions { propose, oversized, send, acknowledge, close, overdue, throttled, wake_at } = actions;
-        assert!(throttled.is_empty(), "well-behaved agents stay within the rate limit");
+        let Actions {
+            propose,
+            oversized,
+            send,
+            acknowledge,
+            close,
+            overdue,
+            throttled,
+            wake_at,
+        } = actions;
+        assert!(
+            throttled.is_empty(),
+            "well-behaved agents stay within the rate limit"
+        );
         assert_eq!(oversized, [], "every change fits into a log entry");
         self.wake_at = wake_at;
         self.overdue.extend(overdue);
-        self.log.extend(propose.into_iter().map(|transaction| (self.now + COMMIT_DELAY, transaction)));
+        self.log.extend(
+            propose
+                .into_iter()
+                .map(|transaction| (self.now + COMMIT_DELAY, transaction)),
+        );
         for (session, _) in close {
             self.end_session(session);
         }
@@ -358,11 +407,16 @@ impl VirtualCluster {
     /// Acknowledges the status reports of node `id` up to sequence number `number`. Asserts that the task states in
     /// those reports are committed, unless the node awaits adoption and will send them all again in a new session.
     fn acknowledge_reports(&mut self, id: NodeId, number: u64) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let will_resend = self.store.node(id).is_some_and(|it| it.status.awaits_adoption);
         for (task, state) in node.agent.acknowledge_up_to(number) {
-            let known =
-                self.store.task(task).filter(|task| task.node == Some(id)).map(|task| task.status.state);
+            let known = self
+                .store
+                .task(task)
+                .filter(|task| task.node == Some(id))
+                .map(|task| task.status.state);
             assert!(
                 known.is_none_or(|known| known >= state || (will_resend && known < TaskState::Assigned)),
                 "task {task} is {known:?} in the store, but {state} was acknowledged"
@@ -371,12 +425,16 @@ impl VirtualCluster {
     }
 
     fn deliver(&mut self, session: SessionId, update: AssignmentUpdate) {
-        let (now, Some(id)) = (self.now, self.node_of(session)) else { return };
+        let (now, Some(id)) = (self.now, self.node_of(session)) else {
+            return;
+        };
         let full = matches!(update, AssignmentUpdate::Full { .. });
         self.sent.full += u64::from(full);
         self.sent.increments += u64::from(!full);
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.agent.receive(update, now).expect("each increment starts at the agent's version");
+            node.agent
+                .receive(update, now)
+                .expect("each increment starts at the agent's version");
             node.apply_at.get_or_insert(now + APPLY_DELAY);
             self.reschedule(id);
         }
@@ -391,7 +449,11 @@ impl VirtualCluster {
     /// Returns the node whose current session is `session`.
     fn node_of(&self, session: SessionId) -> Option<NodeId> {
         let id = self.sessions.get(&session).copied();
-        id.filter(|id| self.nodes.get(id).is_some_and(|node| node.session == Some(session)))
+        id.filter(|id| {
+            self.nodes
+                .get(id)
+                .is_some_and(|node| node.session == Some(session))
+        })
     }
 
     /// Returns a random number in `0..bound` from the cluster's seeded generator.

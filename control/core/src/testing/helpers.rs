@@ -1,14 +1,16 @@
 //! Helper methods and functions on the cluster state that only tests need.
 
-use crate::assignment::AssignmentSet;
+use mesh_model::assignment::AssignmentSet;
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::object::ObjectKind;
+use mesh_model::spec::ServiceMode;
+use mesh_model::time::Timestamp;
+
+use crate::command::refusal::Refusal;
 use crate::command::update_service;
-use crate::dispatch::{NodeDirectory, full};
-use crate::id::{NodeId, ServiceId};
 use crate::leader::Leader;
-use crate::refusal::Refusal;
-use crate::spec::ServiceMode;
-use crate::store::{History, LookupError, ObjectKind, Store, Transaction};
-use crate::time::Timestamp;
+use crate::leader::dispatch::{NodeDirectory, full};
+use crate::store::{History, LookupError, Store, Transaction};
 
 /// Builds the transaction that sets a service's number of replicas, or a job's total completions. Fails for global
 /// services and if `version` is stale. Also fails if the service does not exist or `update_service` rejects the new
@@ -20,11 +22,16 @@ pub fn scale_service(
     replicas: u32,
     now: Timestamp,
 ) -> Result<Transaction, Refusal> {
-    let missing = || LookupError::NotFound { kind: ObjectKind::Service, text: id.to_string() };
+    let missing = || LookupError::NotFound {
+        kind: ObjectKind::Service,
+        text: id.to_string(),
+    };
     let mut spec = store.service(id).ok_or_else(missing)?.spec.clone();
     match &mut spec.mode {
         ServiceMode::Replicated { replicas: current } => *current = replicas,
-        ServiceMode::ReplicatedJob { total_completions, .. } => *total_completions = replicas,
+        ServiceMode::ReplicatedJob {
+            total_completions, ..
+        } => *total_completions = replicas,
         ServiceMode::Global | ServiceMode::GlobalJob => {
             let reason = "scale can only be used with replicated or replicated-job mode";
             return Err(Refusal::invalid("mode", reason));

@@ -1,16 +1,17 @@
 //! A harness for benchmarking the scheduler in isolation.
 
+use mesh_model::id::ServiceId;
+use mesh_model::object::{Node, NodeState};
+use mesh_model::spec::ServiceSpec;
+use mesh_model::time::Timestamp;
+
 use super::{Seeded, init_request, join_request};
-use crate::allocate::Allocator;
 use crate::command;
-use crate::draft::Draft;
-use crate::id::ServiceId;
-use crate::object::{Node, NodeState};
-use crate::orchestrate::Orchestrator;
-use crate::scheduler::Scheduler;
-use crate::spec::ServiceSpec;
+use crate::leader::allocate::Allocator;
+use crate::leader::draft::Draft;
+use crate::leader::orchestrate::Orchestrator;
+use crate::leader::scheduler::Scheduler;
 use crate::store::{Change, Delta, Store, Transaction, Write};
-use crate::time::Timestamp;
 
 /// A cluster without agents or a dispatcher, in which the scheduler is run one batch at a time.
 #[derive(Debug)]
@@ -34,10 +35,28 @@ impl SchedulerHarness {
             let join = command::join_node(&store, join_request(number), now).expect("a new node");
             store.apply(u64::from(number), &join).expect("a new node");
         }
-        let ready: Vec<_> = store.nodes().map(|node| Write::update(ready(node).into())).collect();
-        store.apply(store.index() + 1, &Transaction { at: now, writes: ready }).expect("nodes");
+        let ready: Vec<_> = store
+            .nodes()
+            .map(|node| Write::update(ready(node).into()))
+            .collect();
+        store
+            .apply(
+                store.index() + 1,
+                &Transaction {
+                    at: now,
+                    writes: ready,
+                },
+            )
+            .expect("nodes");
         let (orchestrator, allocator) = (Orchestrator::default(), Allocator::default());
-        Self { orchestrator, allocator, scheduler: Scheduler::new(&store), store, now, entropy }
+        Self {
+            orchestrator,
+            allocator,
+            scheduler: Scheduler::new(&store),
+            store,
+            now,
+            entropy,
+        }
     }
 
     /// Creates a service and its tasks, and advances the tasks to `Pending`.
@@ -46,12 +65,21 @@ impl SchedulerHarness {
             command::create_service(&self.store, spec, self.now, &mut self.entropy).expect("a service");
         self.commit(&[made]);
         let service = self.store.service(id).cloned();
-        self.orchestrator.observe(&self.store, &Change::Service(Delta { old: None, new: service }));
+        self.orchestrator.observe(
+            &self.store,
+            &Change::Service(Delta {
+                old: None,
+                new: service,
+            }),
+        );
         while self.orchestrator.has_work() || self.allocator.has_work() {
             let base = self.store.clone();
             let mut draft = Draft::new(&base, self.now, &mut self.entropy);
             self.orchestrator.plan(&mut draft);
-            draft.take_changes().iter().for_each(|change| self.allocator.observe(draft.store(), change));
+            draft
+                .take_changes()
+                .iter()
+                .for_each(|change| self.allocator.observe(draft.store(), change));
             self.allocator.plan(&mut draft);
             let allocated = draft.finish().transactions;
             self.commit(&allocated);

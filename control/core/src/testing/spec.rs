@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::command::{InitCluster, JoinNode};
-use crate::id::{ClusterId, NodeId};
-use crate::name::Name;
-use crate::object::{ManagerStatus, NodeDescription};
-use crate::secret::SecretString;
-use crate::spec::{
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::name::Name;
+use mesh_model::object::{ManagerStatus, NodeDescription};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{
     ClusterSpec, ContainerSpec, EndpointSpec, Labels, Mount, MountSource, NetworkSpec, NodeSpec, Placement,
     ResourceAmount, Resources, RestartPolicy, Role, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig,
 };
+
+use crate::command::{InitCluster, JoinNode};
 
 fn name(text: &str) -> Name {
     text.parse().expect("a valid name")
@@ -22,7 +23,10 @@ fn name(text: &str) -> Name {
 pub fn init_request() -> InitCluster {
     let mut node = join_request(1);
     node.spec.role = Role::Manager;
-    node.manager = Some(ManagerStatus { raft_id: 1, addr: (node.addr, 2377).into() });
+    node.manager = Some(ManagerStatus {
+        raft_id: 1,
+        addr: (node.addr, 2377).into(),
+    });
     InitCluster {
         id: ClusterId::from_bits(1),
         spec: ClusterSpec::default(),
@@ -46,7 +50,10 @@ pub fn join_request(number: u32) -> JoinNode {
             hostname: format!("n{number}"),
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
-            resources: ResourceAmount { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30 },
+            resources: ResourceAmount {
+                nano_cpus: 4_000_000_000,
+                memory_bytes: 8 << 30,
+            },
             engine_version: "test".to_owned(),
             ..NodeDescription::default()
         },
@@ -65,9 +72,15 @@ pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
         labels: [].into(),
         mode: ServiceMode::Replicated { replicas },
         task: TaskSpec {
-            container: ContainerSpec { image: "mesh/whoami:1".to_owned(), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                image: "mesh/whoami:1".to_owned(),
+                ..ContainerSpec::default()
+            },
             resources: Resources::default(),
-            restart: RestartPolicy { delay: Duration::ZERO, ..RestartPolicy::default() },
+            restart: RestartPolicy {
+                delay: Duration::ZERO,
+                ..RestartPolicy::default()
+            },
             placement: Placement::default(),
             networks: Vec::new(),
             force_update: 0,
@@ -76,7 +89,7 @@ pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
-        spelling: crate::spec::Spelling::default(),
+        spelling: mesh_model::spec::Spelling::default(),
     }
 }
 
@@ -106,5 +119,9 @@ pub fn volume(name: &str) -> Mount {
         no_copy: false,
         subpath: None,
     };
-    Mount { target: "/data".to_owned(), read_only: false, source }
+    Mount {
+        target: "/data".to_owned(),
+        read_only: false,
+        source,
+    }
 }

@@ -29,6 +29,10 @@ impl Budget {
         let cost = steps.saturating_mul(STEP).saturating_add(bytes);
         let left = self.0.load(Ordering::Relaxed).saturating_sub(cost);
         self.0.store(left, Ordering::Relaxed);
-        if left == 0 { Err(TemplateError::TooExpensive) } else { Ok(()) }
+        if left == 0 {
+            Err(TemplateError::TooExpensive)
+        } else {
+            Ok(())
+        }
     }
 }

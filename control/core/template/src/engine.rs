@@ -11,7 +11,9 @@ use crate::syntax;
 
 /// Built-in template functions that the `gotmpl` crate runs directly. They need no budget check before they run,
 /// because their result is never larger than their arguments.
-const BUILTINS: [&str; 12] = ["and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "slice", "call"];
+const BUILTINS: [&str; 12] = [
+    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "slice", "call",
+];
 
 /// Built-in functions that format their arguments as text.
 const FORMATTERS: [&str; 6] = ["print", "println", "printf", "html", "js", "urlquery"];
@@ -40,9 +42,14 @@ impl Engine {
         field: fn(&Value, &str) -> Result<Value, String>,
         display: fn(&Value) -> Value,
     ) -> Self {
-        let engine =
-            Self { base: gotmpl::Template::new(MAIN), functions: BUILTINS.into(), budget: budget.clone() };
-        let engine = FORMATTERS.into_iter().fold(engine, |engine, name| engine.formatter(name, display));
+        let engine = Self {
+            base: gotmpl::Template::new(MAIN),
+            functions: BUILTINS.into(),
+            budget: budget.clone(),
+        };
+        let engine = FORMATTERS
+            .into_iter()
+            .fold(engine, |engine, name| engine.formatter(name, display));
         let (get_budget, range_budget) = (budget.clone(), budget.clone());
         engine
             .function("index", index)
@@ -85,7 +92,9 @@ impl Engine {
         function: impl Fn(&[Value]) -> Result<Value, String> + Send + Sync + 'static,
     ) -> Self {
         self.functions.push(name);
-        self.base = self.base.func(name, move |args| function(args).map_err(gotmpl::TemplateError::Exec));
+        self.base = self.base.func(name, move |args| {
+            function(args).map_err(gotmpl::TemplateError::Exec)
+        });
         self
     }
 
@@ -98,10 +107,12 @@ impl Engine {
             let strings: Option<Vec<_>> = args.iter().map(Value::as_str).collect();
             let Some([separator, parts @ ..]) = strings.as_deref() else {
                 return Err(
-                    "the arguments of `join` must be strings, and the first must be the separator".to_owned()
+                    "the arguments of `join` must be strings, and the first must be the separator".to_owned(),
                 );
             };
-            budget.charge(0, separator.len().saturating_mul(parts.len())).map_err(reason)?;
+            budget
+                .charge(0, separator.len().saturating_mul(parts.len()))
+                .map_err(reason)?;
             Ok(parts.join(separator).to_value())
         })
     }
@@ -115,7 +126,10 @@ impl Engine {
             instrument(&mut body, &self.functions)?;
             inner = inner.add_parse_tree(&name, body);
         }
-        Ok(Template { inner, budget: self.budget.clone() })
+        Ok(Template {
+            inner,
+            budget: self.budget.clone(),
+        })
     }
 }
 
@@ -128,7 +142,11 @@ pub struct Template {
 impl Template {
     /// Renders the template. Fails if an action fails, the budget is exhausted or the output exceeds `limit` bytes.
     pub fn render(&self, data: &Value, limit: usize) -> Result<String, TemplateError> {
-        let mut output = Output { text: String::new(), limit, budget: &self.budget };
+        let mut output = Output {
+            text: String::new(),
+            limit,
+            budget: &self.budget,
+        };
         let result = self.inner.execute_template_fmt(&mut output, MAIN, data);
         self.budget.charge(0, 0)?;
         match result {
@@ -161,10 +179,13 @@ pub fn map_field(value: &Value, name: &str) -> Result<Value, String> {
             let known: Vec<_> = map.keys().map(|key| &**key).collect();
             format!("no field {name:?}; available fields: {}", known.join(", "))
         }),
-        Value::Nil => {
-            Err(format!("nil pointer evaluating field {name:?}; test the value with {{{{if}}}} first"))
-        }
-        other => Err(format!("can't evaluate field {name:?} in type {}", other.type_name())),
+        Value::Nil => Err(format!(
+            "nil pointer evaluating field {name:?}; test the value with {{{{if}}}} first"
+        )),
+        other => Err(format!(
+            "can't evaluate field {name:?} in type {}",
+            other.type_name()
+        )),
     }
 }
 
@@ -172,10 +193,11 @@ pub fn map_field(value: &Value, name: &str) -> Result<Value, String> {
 /// `map[string]string`.
 fn index(args: &[Value]) -> Result<Value, String> {
     let (value, keys) = split_first(args)?;
-    keys.iter().try_fold(value.clone(), |value, key| match (&value, key) {
-        (Value::Map(map), Value::String(key)) if !map.contains_key(key) => Ok("".to_value()),
-        _ => value.index(key).map_err(reason),
-    })
+    keys.iter()
+        .try_fold(value.clone(), |value, key| match (&value, key) {
+            (Value::Map(map), Value::String(key)) if !map.contains_key(key) => Ok("".to_value()),
+            _ => value.index(key).map_err(reason),
+        })
 }
 
 /// Calls `name`, one of the text-formatting functions in [`FORMATTERS`]. First deducts the maximum size of the
@@ -186,22 +208,37 @@ fn format(name: &str, args: impl Iterator<Item = Value>, budget: &Budget) -> Res
         // Convert maps and lists to strings, because the `gotmpl` crate cannot format them with `%s`. Then deduct the
         // argument's length from `budget`, which limits the resources that a template may use.
         let is_collection = matches!(value, Value::Map(_) | Value::List(_));
-        let value = if is_collection { value.to_string().to_value() } else { value };
+        let value = if is_collection {
+            value.to_string().to_value()
+        } else {
+            value
+        };
         budget.charge(0, text_length(&value)).map_err(reason)?;
         bytes += text_length(&value);
         call.extend([" (index . ", &values.len().to_string(), ")"]);
         values.push(value);
     }
     if let ("printf", Some(Value::String(format))) = (name, values.first()) {
-        let numbers = format.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
-        let widest = numbers.map(|digits| digits.parse().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
-        let width = if format.contains('*') { WIDTH_MAX } else { widest.min(WIDTH_MAX) };
+        let numbers = format
+            .split(|c: char| !c.is_ascii_digit())
+            .filter(|digits| !digits.is_empty());
+        let widest = numbers
+            .map(|digits| digits.parse().unwrap_or(WIDTH_MAX))
+            .max()
+            .unwrap_or(0);
+        let width = if format.contains('*') {
+            WIDTH_MAX
+        } else {
+            widest.min(WIDTH_MAX)
+        };
         // Estimate the maximum output size of this `printf` call. If the format string has an argument index, as in
         // `%[1]s`, each `%` directive may print any argument again. In the worst case (`% #x`), one input byte becomes
         // five output bytes.
         let repeated = if format.contains('[') { 5 * bytes } else { 0 };
         let verbs = format.matches('%').count();
-        budget.charge(verbs, verbs.saturating_mul(width + repeated)).map_err(reason)?;
+        budget
+            .charge(verbs, verbs.saturating_mul(width + repeated))
+            .map_err(reason)?;
     }
     // gotmpl does not export its built-in functions, so call the function by executing a small template.
     let text = gotmpl::execute(&format!("{{{{{call}}}}}"), &Value::List(values.into()));

@@ -37,11 +37,15 @@ impl From<gotmpl::TemplateError> for TemplateError {
         use gotmpl::TemplateError::{Exec, Lex, Parse};
         let shorten = |text: String| text.chars().take(REASON_MAX).collect();
         match error {
-            Lex { line, message, .. } | Parse { line, message, .. } => {
-                Self::Syntax { reason: shorten(format!("line {}: {message}", line.max(1))) }
-            }
-            Exec(reason) => Self::Execution { reason: shorten(reason) },
-            other => Self::Execution { reason: shorten(other.to_string()) },
+            Lex { line, message, .. } | Parse { line, message, .. } => Self::Syntax {
+                reason: shorten(format!("line {}: {message}", line.max(1))),
+            },
+            Exec(reason) => Self::Execution {
+                reason: shorten(reason),
+            },
+            other => Self::Execution {
+                reason: shorten(other.to_string()),
+            },
         }
     }
 }

@@ -41,7 +41,10 @@ pub fn instrument(list: &mut ListNode, functions: &[&str]) -> Result<(), Templat
                 pipeline(&mut branch.pipe, functions)?;
                 branch.pipe.commands.extend(is_range.then(|| hook(RANGE, [])));
                 instrument(&mut branch.body, functions)?;
-                branch.else_body.iter_mut().try_for_each(|body| instrument(body, functions))?;
+                branch
+                    .else_body
+                    .iter_mut()
+                    .try_for_each(|body| instrument(body, functions))?;
             }
             Node::Template(call) => match &mut call.pipe {
                 Some(pipe) => pipeline(pipe, functions)?,
@@ -64,13 +67,19 @@ fn pipeline(pipe: &mut PipeNode, functions: &[&str]) -> Result<(), TemplateError
                     args.push(expr);
                 }
                 _ if args.is_empty() && has_arguments => {
-                    args.extend([Expr::Identifier(INSERTED, METHOD.into()), operand(expr, functions)?]);
+                    args.extend([
+                        Expr::Identifier(INSERTED, METHOD.into()),
+                        operand(expr, functions)?,
+                    ]);
                 }
                 _ => args.push(operand(expr, functions)?),
             }
         }
         let is_call = matches!(args.first(), Some(Expr::Identifier(..)));
-        pipe.commands.push(CommandNode { pos: command.pos, args });
+        pipe.commands.push(CommandNode {
+            pos: command.pos,
+            args,
+        });
         pipe.commands.extend(is_call.then(|| hook(GET, [])));
     }
     Ok(())
@@ -83,23 +92,35 @@ fn operand(expr: Expr, functions: &[&str]) -> Result<Expr, TemplateError> {
             return Ok(Expr::Pipe(pos, pipe));
         }
         Expr::Identifier(_, name) if !functions.contains(&name.as_str()) => {
-            return Err(TemplateError::Syntax { reason: format!("function \"{name:.64}\" not defined") });
+            return Err(TemplateError::Syntax {
+                reason: format!("function \"{name:.64}\" not defined"),
+            });
         }
         Expr::Field(pos, path) => (Expr::Dot(pos), path),
         Expr::Variable(pos, name, path) => (Expr::Variable(pos, name, Vec::new()), path),
         Expr::Chain(_, base, path) => (operand(*base, functions)?, path),
         other => (other, Vec::new()),
     };
-    let path = path.iter().map(|name| Expr::String(INSERTED, name.as_str().into()));
+    let path = path
+        .iter()
+        .map(|name| Expr::String(INSERTED, name.as_str().into()));
     Ok(Expr::Pipe(INSERTED, get(base, path.collect())))
 }
 
 fn get(base: Expr, path: Vec<Expr>) -> PipeNode {
     let commands = vec![hook(GET, [base].into_iter().chain(path))];
-    PipeNode { pos: INSERTED, decl: Vec::new(), commands, is_assign: false }
+    PipeNode {
+        pos: INSERTED,
+        decl: Vec::new(),
+        commands,
+        is_assign: false,
+    }
 }
 
 fn hook(name: &str, args: impl IntoIterator<Item = Expr>) -> CommandNode {
     let args = [Expr::Identifier(INSERTED, name.into())].into_iter().chain(args);
-    CommandNode { pos: INSERTED, args: args.collect() }
+    CommandNode {
+        pos: INSERTED,
+        args: args.collect(),
+    }
 }

@@ -6,7 +6,7 @@
 //! - It lets the caller define field access and printing, because [`Value`] has no structs or pointers.
 //! - It limits the time, memory and stack that an untrusted template can use. See [`Budget`].
 //!
-//! `mesh_core::template` defines the data and functions that service templates can use.
+//! `mesh_model::template` defines the data and functions that service templates can use.
 //!
 //! # Example
 //!

@@ -12,7 +12,11 @@ const DEPTH_MAX: usize = 64;
 
 /// Parses `text` into its main body and its named templates.
 pub fn parse(text: &str, budget: &Budget) -> Result<(ListNode, Vec<DefineNode>), TemplateError> {
-    let invalid = |reason: &str| Err(TemplateError::Syntax { reason: reason.to_owned() });
+    let invalid = |reason: &str| {
+        Err(TemplateError::Syntax {
+            reason: reason.to_owned(),
+        })
+    };
     budget.charge(0, text.len())?;
     // Check that every block in the template has a matching `end`. The `gotmpl` parser accepts a missing `end`, and
     // silently ignores the text after a stray `end` or `else`.
@@ -55,7 +59,15 @@ pub fn literals(text: &str, budget: &Budget) -> Result<Vec<String>, TemplateErro
     let (body, _) = parse(text, budget)?;
     let runs = body.nodes.split(|node| !matches!(node, Node::Text(_)));
     let join = |run: &[Node]| {
-        run.iter().map(|node| if let Node::Text(node) = node { &*node.text } else { "" }).collect()
+        run.iter()
+            .map(|node| {
+                if let Node::Text(node) = node {
+                    &*node.text
+                } else {
+                    ""
+                }
+            })
+            .collect()
     };
     Ok(runs.map(join).collect())
 }
@@ -63,7 +75,11 @@ pub fn literals(text: &str, budget: &Budget) -> Result<Vec<String>, TemplateErro
 /// Splits the text that follows `{{` into its first word and the remainder.
 fn first_word(action: &str) -> (&str, &str) {
     let action = action.strip_prefix('-').unwrap_or(action).trim_start();
-    action.split_at(action.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(action.len()))
+    action.split_at(
+        action
+            .find(|c: char| !c.is_alphanumeric() && c != '_')
+            .unwrap_or(action.len()),
+    )
 }
 
 /// Returns the offset of the `}}` that closes an action. Skips string literals, character literals and comments.

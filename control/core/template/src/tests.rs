@@ -16,7 +16,11 @@ fn render_within(text: &str, budget: &Budget) -> Result<String, TemplateError> {
 fn render(text: &str) -> Result<String, TemplateError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(1536 << 10);
-        thread.spawn_scoped(scope, || render_within(text, &Budget::new(BUDGET))).unwrap().join().unwrap()
+        thread
+            .spawn_scoped(scope, || render_within(text, &Budget::new(BUDGET)))
+            .unwrap()
+            .join()
+            .unwrap()
     })
 }
 
@@ -24,12 +28,27 @@ fn render(text: &str) -> Result<String, TemplateError> {
 fn go_template_constructs_render_expected_output() {
     for (text, expected) in [
         ("{{range $k, $v := .Labels}}{{$k}}={{$v}},{{end}}", "a=1,b=2,"),
-        (r#"{{with .Labels}}{{.a}}{{$.Name}}{{end}}[{{index .Labels "z"}}]"#, "1web[]"),
-        (r#"{{if eq .Name "a"}}1{{else if and .Name (len .Name)}}2{{else}}3{{end}}"#, "2"),
+        (
+            r#"{{with .Labels}}{{.a}}{{$.Name}}{{end}}[{{index .Labels "z"}}]"#,
+            "1web[]",
+        ),
+        (
+            r#"{{if eq .Name "a"}}1{{else if and .Name (len .Name)}}2{{else}}3{{end}}"#,
+            "2",
+        ),
         ("{{or .Name .Missing}} {{(or .Labels).b}}", "web 2"),
-        (r#"{{$x := 1}}{{range 3}}{{$x = .}}{{end}}{{$x | printf "%s-%03d" .Name}}"#, "web-002"),
-        (r#"{{define "a"}}<{{.}}>{{end}}{{template "a" .Name}}{{block "b" 1}}{{.}}{{end}}"#, "<web>1"),
-        (r#"{{"}}{{end}}\""}}{{`\`}}{{'"'}}{{/* "}} */}} {{- join "-" "a" .Name}}"#, r#"}}{{end}}"\34a-web"#),
+        (
+            r#"{{$x := 1}}{{range 3}}{{$x = .}}{{end}}{{$x | printf "%s-%03d" .Name}}"#,
+            "web-002",
+        ),
+        (
+            r#"{{define "a"}}<{{.}}>{{end}}{{template "a" .Name}}{{block "b" 1}}{{.}}{{end}}"#,
+            "<web>1",
+        ),
+        (
+            r#"{{"}}{{end}}\""}}{{`\`}}{{'"'}}{{/* "}} */}} {{- join "-" "a" .Name}}"#,
+            r#"}}{{end}}"\34a-web"#,
+        ),
     ] {
         assert_eq!(render(text).as_deref(), Ok(expected), "{text}");
     }
@@ -45,7 +64,10 @@ fn invalid_syntax_is_rejected_at_parse_time() {
         "{{if false}}{{nope}}{{end}}",
         r#"{{define "unused"}}{{print (nope 1)}}{{end}}"#,
     ] {
-        assert!(matches!(render(text), Err(TemplateError::Syntax { .. })), "{text}");
+        assert!(
+            matches!(render(text), Err(TemplateError::Syntax { .. })),
+            "{text}"
+        );
     }
 }
 
@@ -54,13 +76,20 @@ fn rendering_fails_if_template_is_too_expensive() {
     let large = r#"{{$x := printf "%60000d" 1}}"#;
     // Each of 40 templates calls the next one twice. The number of calls is exponential, but their depth stays far
     // below the recursion limit.
-    let level =
-        |n| format!(r#"{{{{define "{n}"}}}}{{{{template "{0}"}}}}{{{{template "{0}"}}}}{{{{end}}}}"#, n + 1);
+    let level = |n| {
+        format!(
+            r#"{{{{define "{n}"}}}}{{{{template "{0}"}}}}{{{{template "{0}"}}}}{{{{end}}}}"#,
+            n + 1
+        )
+    };
     let fan_out: String = (0..40).map(level).collect();
     for text in [
         "{{range 1000000000}}{{end}}".to_owned(),
         "{{range 1000}}{{range 1000}}{{range 1000}}{{end}}{{end}}{{end}}".to_owned(),
-        format!("{{{{range 1000}}}}{{{{$_ := and{}}}}}{{{{end}}}}", " 1".repeat(1000)),
+        format!(
+            "{{{{range 1000}}}}{{{{$_ := and{}}}}}{{{{end}}}}",
+            " 1".repeat(1000)
+        ),
         fan_out + r#"{{define "40"}}{{end}}{{template "0"}}"#,
         r#"{{$x := "a"}}{{range 64}}{{$x = print $x $x}}{{end}}"#.to_owned(),
         r#"{{$x := "\\"}}{{range 64}}{{$x = js $x}}{{end}}"#.to_owned(),
@@ -78,8 +107,15 @@ fn rendering_fails_if_template_is_too_expensive() {
 
 #[test]
 fn rendering_fails_when_output_exceeds_size_limit() {
-    for text in [r#"{{printf "%999999999d" 1}}.."#, "{{range 5000}}more than 14 bytes{{end}}"] {
-        assert_eq!(render(text), Err(TemplateError::OutputTooLarge { limit: OUTPUT_MAX }), "{text}");
+    for text in [
+        r#"{{printf "%999999999d" 1}}.."#,
+        "{{range 5000}}more than 14 bytes{{end}}",
+    ] {
+        assert_eq!(
+            render(text),
+            Err(TemplateError::OutputTooLarge { limit: OUTPUT_MAX }),
+            "{text}"
+        );
     }
 }
 
@@ -95,8 +131,14 @@ fn deep_templates_do_not_overflow_the_stack() {
         (blocks(1500, ""), "nested more than 64 levels deep"),
         (blocks(32, &chain(32)), "nested more than 64 levels deep"),
         (blocks(64, &parentheses(1500)), "nesting depth exceeded"),
-        (recursive(r#"{{template "a"}}{{template "a"}}"#), "recursion limit"),
-        (recursive(&(parentheses(97) + &blocks(32, r#"{{template "a"}}"#))), "recursion limit"),
+        (
+            recursive(r#"{{template "a"}}{{template "a"}}"#),
+            "recursion limit",
+        ),
+        (
+            recursive(&(parentheses(97) + &blocks(32, r#"{{template "a"}}"#))),
+            "recursion limit",
+        ),
     ] {
         let error = render(&text).unwrap_err().to_string();
         assert!(error.contains(reason), "{text:.100}: {error}");

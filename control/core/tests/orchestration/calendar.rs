@@ -6,11 +6,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_core::id::{ServiceId, TaskId};
-use mesh_core::label::{SCHEDULE_MISSED, SCHEDULE_OVERLAP, SCHEDULE_TIMEZONE};
-use mesh_core::object::{ScheduleStatus, TaskState};
 use mesh_core::testing::VirtualCluster;
-use mesh_core::time::Timestamp;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::label::{SCHEDULE_MISSED, SCHEDULE_OVERLAP, SCHEDULE_TIMEZONE};
+use mesh_model::object::{ScheduleStatus, TaskState};
+use mesh_model::time::Timestamp;
 
 use crate::cron::{NEW_YEAR, cluster, ending, spec, status};
 
@@ -47,7 +47,12 @@ const LORD_HOWE: Zone = Zone {
     changes: [92 * DAY + 15 * HOUR, 274 * DAY + 15 * HOUR + 30],
 };
 /// Changes at the same moments as Berlin, and so loses the last hour of a Saturday.
-const NUUK: Zone = Zone { name: "America/Nuuk", january_offset: -2 * HOUR, july_offset: -HOUR, ..BERLIN };
+const NUUK: Zone = Zone {
+    name: "America/Nuuk",
+    january_offset: -2 * HOUR,
+    july_offset: -HOUR,
+    ..BERLIN
+};
 
 impl Zone {
     /// Returns the times at which the local clock shows one of `minutes` of each `period`. A fixed time is the first
@@ -56,9 +61,17 @@ impl Zone {
         let (mut times, mut reached) = (BTreeSet::new(), self.january_offset);
         for utc in (15..400 * DAY).step_by(15) {
             let is_july = (self.changes[0]..self.changes[1]).contains(&utc);
-            let local = utc + if is_july { self.july_offset } else { self.january_offset };
+            let local = utc
+                + if is_july {
+                    self.july_offset
+                } else {
+                    self.january_offset
+                };
             let first = if is_fixed { reached + 15 } else { local };
-            if (first..=local).step_by(15).any(|it| minutes.contains(&it.rem_euclid(period))) {
+            if (first..=local)
+                .step_by(15)
+                .any(|it| minutes.contains(&it.rem_euclid(period)))
+            {
                 times.insert(NEW_YEAR + Duration::from_mins(utc.unsigned_abs()));
             }
             reached = reached.max(local);
@@ -81,7 +94,10 @@ struct Ledger {
 impl Ledger {
     fn check(&mut self, cluster: &VirtualCluster) {
         let tasks = || cluster.store.service_tasks(self.id);
-        assert!(tasks().filter(|it| !it.status.state.is_final()).count() <= 1, "runs overlap");
+        assert!(
+            tasks().filter(|it| !it.status.state.is_final()).count() <= 1,
+            "runs overlap"
+        );
         assert!(tasks().count() <= 6, "the history grows");
         let ran = tasks().filter(|it| matches!(it.status.state, TaskState::Running | TaskState::Complete));
         self.tasks.extend(ran.map(|it| (it.job_iteration, it.id)));
@@ -91,15 +107,24 @@ impl Ledger {
         }
         if cluster.store.service(self.id).unwrap().job.unwrap().iteration != self.started.len() as u64 {
             let due = now.scheduled_for.unwrap();
-            assert!(self.expected.contains(&due) && due <= cluster.now, "{due:?} is not due");
+            assert!(
+                self.expected.contains(&due) && due <= cluster.now,
+                "{due:?} is not due"
+            );
             assert!(self.started.insert(due), "{due:?} started twice");
         }
         let (from, to) = (self.previous.next_run.unwrap(), now.next_run.unwrap());
-        let passed: Vec<_> =
-            self.expected.range(from..to.max(from)).filter(|at| !self.started.contains(at)).collect();
+        let passed: Vec<_> = self
+            .expected
+            .range(from..to.max(from))
+            .filter(|at| !self.started.contains(at))
+            .collect();
         let new = passed.iter().filter(|at| self.skipped.insert(***at)).count();
         let counted = usize::try_from(now.skips - self.previous.skips).unwrap();
-        assert!((new..=passed.len()).contains(&counted), "skipped {passed:?}, but counted {counted}");
+        assert!(
+            (new..=passed.len()).contains(&counted),
+            "skipped {passed:?}, but counted {counted}"
+        );
         self.previous = now.clone();
     }
 }
@@ -108,20 +133,42 @@ fn create_jobs(cluster: &mut VirtualCluster) -> Vec<Ledger> {
     let jobs: [(_, _, &[i64], _); 6] = [
         ("30 2 * * *", BERLIN, &[150], (SCHEDULE_OVERLAP, "wait")),
         ("*/30 2 * * *", BERLIN, &[120, 150], (SCHEDULE_OVERLAP, "skip")),
-        ("30 1,2 * * *", NEW_YORK, &[90, 150], (SCHEDULE_MISSED, "run-once")),
+        (
+            "30 1,2 * * *",
+            NEW_YORK,
+            &[90, 150],
+            (SCHEDULE_MISSED, "run-once"),
+        ),
         ("45 1 * * *", LORD_HOWE, &[105], (SCHEDULE_MISSED, "skip")),
         ("15 2 * * *", LORD_HOWE, &[135], (SCHEDULE_MISSED, "run-once")),
-        ("30 23 * * SAT", NUUK, &[2 * DAY - 30], (SCHEDULE_MISSED, "run-once")),
+        (
+            "30 23 * * SAT",
+            NUUK,
+            &[2 * DAY - 30],
+            (SCHEDULE_MISSED, "run-once"),
+        ),
     ];
-    let jobs = jobs.into_iter().enumerate().map(|(number, (cron, zone, minutes, option))| {
-        let mut spec = spec(cron, &[(SCHEDULE_TIMEZONE, zone.name), option]);
-        spec.name = format!("job{number}").parse().unwrap();
-        let id = cluster.create_service(spec).unwrap();
-        let period = if cron.ends_with('*') { DAY } else { 7 * DAY };
-        let (expected, previous) =
-            (zone.times(minutes, period, !cron.starts_with('*')), status(cluster, id).clone());
-        Ledger { id, expected, previous, started: [].into(), skipped: [].into(), tasks: [].into() }
-    });
+    let jobs = jobs
+        .into_iter()
+        .enumerate()
+        .map(|(number, (cron, zone, minutes, option))| {
+            let mut spec = spec(cron, &[(SCHEDULE_TIMEZONE, zone.name), option]);
+            spec.name = format!("job{number}").parse().unwrap();
+            let id = cluster.create_service(spec).unwrap();
+            let period = if cron.ends_with('*') { DAY } else { 7 * DAY };
+            let (expected, previous) = (
+                zone.times(minutes, period, !cron.starts_with('*')),
+                status(cluster, id).clone(),
+            );
+            Ledger {
+                id,
+                expected,
+                previous,
+                started: [].into(),
+                skipped: [].into(),
+                tasks: [].into(),
+            }
+        });
     jobs.collect()
 }
 
@@ -141,7 +188,11 @@ pub fn run(seed: u64) {
     while seed != 0 && cluster.now < end {
         // Most faults strike within milliseconds of a run's start.
         let id = ids[usize::try_from(cluster.below(5)).unwrap()];
-        let spread = if cluster.below(3) == 0 { 7_200_000_000 } else { 5000 };
+        let spread = if cluster.below(3) == 0 {
+            7_200_000_000
+        } else {
+            5000
+        };
         let at = status(&cluster, id).next_run.unwrap().max(cluster.now)
             + Duration::from_micros(cluster.below(spread));
         run_to(&mut cluster, at);
@@ -151,7 +202,9 @@ pub fn run(seed: u64) {
             0 | 1 => cluster.new_leader(),
             2 => cluster.new_leader_at(at + step),
             3 => cluster.new_leader_at((at - step).max(NEW_YEAR)),
-            4 => cluster.update_service(id, |spec| spec.task.force_update += 1).unwrap(),
+            4 => cluster
+                .update_service(id, |spec| spec.task.force_update += 1)
+                .unwrap(),
             5 => cluster.loss = cluster.below(2) * 30,
             _ => cluster.set_behaviour(ending(step.as_secs() / 2 + 1, TaskState::Complete)),
         }
@@ -160,11 +213,31 @@ pub fn run(seed: u64) {
     cluster.loss = 0;
     cluster.set_behaviour(ending(1, TaskState::Complete));
     run_to(&mut cluster, end + Duration::from_hours(10 * 24));
-    for Ledger { expected, started, skipped, tasks, previous, .. } in ledgers.into_inner() {
-        let silent = expected.range(..cluster.now).find(|at| !started.contains(at) && !skipped.contains(at));
+    for Ledger {
+        expected,
+        started,
+        skipped,
+        tasks,
+        previous,
+        ..
+    } in ledgers.into_inner()
+    {
+        let silent = expected
+            .range(..cluster.now)
+            .find(|at| !started.contains(at) && !skipped.contains(at));
         assert_eq!(silent, None, "a run was skipped silently");
-        assert!(tasks.iter().map(|it| it.0.unwrap()).eq(1..=started.len() as u64), "each run has one task");
-        assert!(previous.failures == 0 && (seed != 0 || previous.skips == 0), "{previous:?}");
-        println!("seed {seed}: {faults} faults, {} runs, {} skipped", started.len(), previous.skips);
+        assert!(
+            tasks.iter().map(|it| it.0.unwrap()).eq(1..=started.len() as u64),
+            "each run has one task"
+        );
+        assert!(
+            previous.failures == 0 && (seed != 0 || previous.skips == 0),
+            "{previous:?}"
+        );
+        println!(
+            "seed {seed}: {faults} faults, {} runs, {} skipped",
+            started.len(),
+            previous.skips
+        );
     }
 }

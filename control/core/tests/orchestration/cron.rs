@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use mesh_core::command::{self, Refusal};
-use mesh_core::id::ServiceId;
-use mesh_core::label::{
+use mesh_core::status;
+use mesh_core::testing::{Behaviour, VirtualCluster, init_request, service_spec, volume};
+use mesh_model::id::ServiceId;
+use mesh_model::label::{
     DEPENDS_ON, SCHEDULE, SCHEDULE_MISSED, SCHEDULE_OVERLAP, SCHEDULE_TIMEOUT, SCHEDULE_TIMEZONE,
 };
-use mesh_core::object::{ScheduleStatus, TaskState};
-use mesh_core::spec::{Availability, ServiceMode, ServiceSpec};
-use mesh_core::testing::{Behaviour, VirtualCluster, init_request, service_spec, volume};
-use mesh_core::time::Timestamp;
+use mesh_model::object::{ScheduleStatus, TaskState};
+use mesh_model::spec::{Availability, ServiceMode, ServiceSpec};
+use mesh_model::time::Timestamp;
 
 /// 2027-01-01T00:00:00Z.
 pub const NEW_YEAR: Timestamp = Timestamp(1_798_761_600_000_000_000);
@@ -20,7 +21,10 @@ fn minutes(count: u64) -> Duration {
 }
 
 pub fn ending(seconds: u64, state: TaskState) -> Behaviour {
-    Behaviour { ends: Some((Duration::from_secs(seconds), state)), ..Behaviour::default() }
+    Behaviour {
+        ends: Some((Duration::from_secs(seconds), state)),
+        ..Behaviour::default()
+    }
 }
 
 /// Returns a cluster at [`NEW_YEAR`] whose tasks complete after a second. Heartbeats are rare, to save time.
@@ -38,8 +42,13 @@ pub fn cluster(seed: u64) -> VirtualCluster {
 pub fn spec(schedule: &str, labels: &[(&str, &str)]) -> ServiceSpec {
     let labels = labels.iter().copied().chain([(SCHEDULE, schedule)]);
     ServiceSpec {
-        mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
-        labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+        mode: ServiceMode::ReplicatedJob {
+            max_concurrent: 1,
+            total_completions: 1,
+        },
+        labels: labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect(),
         ..service_spec("job", 0)
     }
 }
@@ -58,7 +67,11 @@ fn hourly(labels: &[(&str, &str)]) -> (VirtualCluster, ServiceId) {
 fn runs_after(cluster: &mut VirtualCluster, id: ServiceId, span: u64) -> [u64; 3] {
     cluster.run_for(minutes(span));
     let status = status(cluster, id);
-    [cluster.store.service(id).unwrap().job.unwrap().iteration, status.failures, status.skips]
+    [
+        cluster.store.service(id).unwrap().job.unwrap().iteration,
+        status.failures,
+        status.skips,
+    ]
 }
 
 fn error(cluster: &VirtualCluster, id: ServiceId) -> Option<&str> {
@@ -74,11 +87,26 @@ fn invalid_schedules_are_refused() {
     for (spec, expected) in [
         (spec("0 25 * * *", &[]), "not a valid schedule"),
         (spec("0 3 30 2 *", &[]), "no date matches"),
-        (spec("* * 2 25-31 3 +0", &[(SCHEDULE_TIMEZONE, "Europe/Berlin")]), "no date matches"),
-        (spec("@daily", &[(SCHEDULE_TIMEZONE, "Berlin")]), "not a valid time zone"),
-        (ServiceSpec { mode: ServiceMode::Global, ..spec("@daily", &[]) }, "only a job"),
         (
-            ServiceSpec { labels: [(SCHEDULE_TIMEOUT.into(), "1h".into())].into(), ..spec("", &[]) },
+            spec("* * 2 25-31 3 +0", &[(SCHEDULE_TIMEZONE, "Europe/Berlin")]),
+            "no date matches",
+        ),
+        (
+            spec("@daily", &[(SCHEDULE_TIMEZONE, "Berlin")]),
+            "not a valid time zone",
+        ),
+        (
+            ServiceSpec {
+                mode: ServiceMode::Global,
+                ..spec("@daily", &[])
+            },
+            "only a job",
+        ),
+        (
+            ServiceSpec {
+                labels: [(SCHEDULE_TIMEOUT.into(), "1h".into())].into(),
+                ..spec("", &[])
+            },
             "requires",
         ),
     ] {
@@ -92,10 +120,14 @@ fn changes_neither_start_nor_interrupt_runs() {
     let (mut cluster, id) = hourly(&[]);
     cluster.set_behaviour(ending(600, TaskState::Complete));
     for runs in 0..2 {
-        cluster.update_service(id, |spec| spec.task.force_update += 1).unwrap();
+        cluster
+            .update_service(id, |spec| spec.task.force_update += 1)
+            .unwrap();
         cluster.run_for(minutes(1));
         cluster.rollback_service(id).unwrap();
-        cluster.update_service(id, |spec| spec.labels = [].into()).unwrap();
+        cluster
+            .update_service(id, |spec| spec.labels = [].into())
+            .unwrap();
         cluster.run_for(minutes(1));
         cluster.rollback_service(id).unwrap();
         assert_eq!(runs_after(&mut cluster, id, 50), [runs, 0, 0]);
@@ -107,10 +139,18 @@ fn changes_neither_start_nor_interrupt_runs() {
 #[test]
 fn stack_rollback_restores_job_without_running_it() {
     let (mut cluster, id) = hourly(&[]);
-    let options = command::stack::Options { stack: "shop".to_owned(), ..Default::default() };
+    let options = command::stack::Options {
+        stack: "shop".to_owned(),
+        ..Default::default()
+    };
     let deploy = |cluster: &mut VirtualCluster, spec| {
-        let members = vec![mesh_core::object::Member { spec, keeps_scale: false }];
-        cluster.change_stack(&options, |it| it.deploy(members, String::new())).unwrap();
+        let members = vec![mesh_model::object::Member {
+            spec,
+            keeps_scale: false,
+        }];
+        cluster
+            .change_stack(&options, |it| it.deploy(members, String::new()))
+            .unwrap();
     };
     let first = cluster.store.service(id).unwrap().spec.clone();
     cluster.remove_service(id).unwrap();
@@ -168,22 +208,38 @@ fn schedule_continues_after_clock_was_years_off() {
 fn failed_run_is_retried_only_on_request() {
     for attempts in [0, 2] {
         let (mut cluster, id) = hourly(&[]);
-        cluster.update_service(id, |spec| spec.task.restart.max_attempts = attempts).unwrap();
+        cluster
+            .update_service(id, |spec| spec.task.restart.max_attempts = attempts)
+            .unwrap();
         cluster.set_behaviour(ending(1, TaskState::Failed));
         assert_eq!(runs_after(&mut cluster, id, 70), [1, 1, 0]);
         assert_eq!(cluster.store.task_count() as u64, attempts + 1);
-        assert_eq!(cluster.store.obstacle(cluster.store.service(id).unwrap()), None);
+        assert_eq!(
+            status::obstacle(&cluster.store, cluster.store.service(id).unwrap()),
+            None
+        );
     }
 }
 
 #[test]
 fn results_do_not_depend_on_task_history() {
-    for mode in
-        [ServiceMode::GlobalJob, ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 2 }]
-    {
+    for mode in [
+        ServiceMode::GlobalJob,
+        ServiceMode::ReplicatedJob {
+            max_concurrent: 1,
+            total_completions: 2,
+        },
+    ] {
         let mut cluster = cluster(1);
-        cluster.update_cluster(|spec| spec.task_history_limit = 0).unwrap();
-        let id = cluster.create_service(ServiceSpec { mode, ..spec("@hourly", &[]) }).unwrap();
+        cluster
+            .update_cluster(|spec| spec.task_history_limit = 0)
+            .unwrap();
+        let id = cluster
+            .create_service(ServiceSpec {
+                mode,
+                ..spec("@hourly", &[])
+            })
+            .unwrap();
         assert_eq!(runs_after(&mut cluster, id, 190), [3, 0, 0]);
         assert_eq!(cluster.store.task_count(), 2);
         cluster.set_behaviour(ending(1, TaskState::Failed));
@@ -202,7 +258,10 @@ fn scaling_to_zero_cancels_and_suspends_runs() {
     assert_eq!(runs_after(&mut cluster, id, 130), [1, 1, 0]);
     run_now(&mut cluster, id).unwrap_err();
     cluster.scale_service(id, 1).unwrap();
-    assert_eq!((runs_after(&mut cluster, id, 1), cluster.running(id)), ([1, 1, 0], 0));
+    assert_eq!(
+        (runs_after(&mut cluster, id, 1), cluster.running(id)),
+        ([1, 1, 0], 0)
+    );
     assert_eq!(runs_after(&mut cluster, id, 60), [2, 1, 0]);
 }
 
@@ -225,17 +284,25 @@ fn lost_node_does_not_block_requested_run() {
     cluster.run_for(minutes(610));
     run_now(&mut cluster, id).unwrap();
     assert!(error(&cluster, id).unwrap().contains("may still be running"));
-    assert_eq!((runs_after(&mut cluster, id, 20), error(&cluster, id)), ([2, 1, 0], None));
+    assert_eq!(
+        (runs_after(&mut cluster, id, 20), error(&cluster, id)),
+        ([2, 1, 0], None)
+    );
 }
 
 #[test]
 fn restartable_global_run_fails_when_its_node_is_lost() {
     let mut cluster = cluster(1);
     cluster.set_behaviour(Behaviour::default());
-    let mut spec = ServiceSpec { mode: ServiceMode::GlobalJob, ..spec("manual", &[]) };
-    spec.task.restart.condition = mesh_core::spec::RestartCondition::OnFailure;
+    let mut spec = ServiceSpec {
+        mode: ServiceMode::GlobalJob,
+        ..spec("manual", &[])
+    };
+    spec.task.restart.condition = mesh_model::spec::RestartCondition::OnFailure;
     cluster
-        .update_node(mesh_core::id::NodeId::from_bits(1), |it| it.availability = Availability::Drain)
+        .update_node(mesh_model::id::NodeId::from_bits(1), |it| {
+            it.availability = Availability::Drain;
+        })
         .unwrap();
     let id = cluster.create_service(spec).unwrap();
     run_now(&mut cluster, id).unwrap();
@@ -248,22 +315,37 @@ fn restartable_global_run_fails_when_its_node_is_lost() {
 #[test]
 fn update_corrects_pending_run() {
     let (mut cluster, id) = hourly(&[]);
-    cluster.update_service(id, |spec| spec.task.resources.reservations.memory_bytes = 1 << 50).unwrap();
+    cluster
+        .update_service(id, |spec| spec.task.resources.reservations.memory_bytes = 1 << 50)
+        .unwrap();
     cluster.run_for(minutes(61));
     cluster.rollback_service(id).unwrap();
-    assert_eq!((runs_after(&mut cluster, id, 1), error(&cluster, id)), ([1, 0, 0], None));
+    assert_eq!(
+        (runs_after(&mut cluster, id, 1), error(&cluster, id)),
+        ([1, 0, 0], None)
+    );
 }
 
 #[test]
 fn dependencies_apply_to_each_run() {
     let (mut cluster, id) = hourly(&[(DEPENDS_ON, "db:started")]);
     let labels = [(DEPENDS_ON.into(), "job:completed".into())].into();
-    let dependent = cluster.create_service(ServiceSpec { labels, ..service_spec("app", 1) }).unwrap();
+    let dependent = cluster
+        .create_service(ServiceSpec {
+            labels,
+            ..service_spec("app", 1)
+        })
+        .unwrap();
     cluster.run_for(minutes(61));
-    assert_eq!((error(&cluster, id), cluster.store.task_count()), (Some("dependency db does not exist"), 0));
+    assert_eq!(
+        (error(&cluster, id), cluster.store.task_count()),
+        (Some("dependency db does not exist"), 0)
+    );
     cluster.create_service(service_spec("db", 1)).unwrap();
     run_now(&mut cluster, id).unwrap();
-    cluster.run_until(minutes(1), |it| it.running(dependent) == 1).unwrap();
+    cluster
+        .run_until(minutes(1), |it| it.running(dependent) == 1)
+        .unwrap();
     assert_eq!(error(&cluster, id), None);
 }
 
@@ -271,14 +353,23 @@ fn dependencies_apply_to_each_run() {
 fn runs_follow_their_volume_from_drained_node() {
     let (mut cluster, id) = hourly(&[]);
     cluster.moves_volumes = true;
-    cluster.update_service(id, |spec| spec.task.container.options.mounts.push(volume("dumps"))).unwrap();
+    cluster
+        .update_service(id, |spec| {
+            spec.task.container.options.mounts.push(volume("dumps"));
+        })
+        .unwrap();
     cluster.run_for(minutes(61));
     let first = cluster.live(id)[0].node.unwrap();
-    cluster.update_node(first, |spec| spec.availability = Availability::Drain).unwrap();
+    cluster
+        .update_node(first, |spec| spec.availability = Availability::Drain)
+        .unwrap();
     // The second run starts the move, and finishes on the drained node.
     assert_eq!(runs_after(&mut cluster, id, 130), [3, 0, 0]);
     assert!(!status(&cluster, id).is_running, "{:?}", cluster.live(id));
-    assert_eq!(cluster.live(id)[0].node, cluster.store.volume_location("dumps").map(|set| set.node));
+    assert_eq!(
+        cluster.live(id)[0].node,
+        cluster.store.volume_location("dumps").map(|set| set.node)
+    );
     assert_ne!(cluster.live(id)[0].node, Some(first));
 }
 
@@ -289,6 +380,9 @@ fn restored_cluster_does_not_repeat_runs() {
     cluster.new_leader_at(NEW_YEAR + minutes(150));
     let restore = command::restore_cluster(&cluster.store, init_request().node, &[], cluster.now).unwrap();
     cluster.commit(&restore).unwrap();
-    assert_eq!((runs_after(&mut cluster, id, 10), cluster.store.task_count()), ([1, 1, 2], 0));
+    assert_eq!(
+        (runs_after(&mut cluster, id, 10), cluster.store.task_count()),
+        ([1, 1, 2], 0)
+    );
     assert_eq!(runs_after(&mut cluster, id, 30), [2, 1, 2]);
 }

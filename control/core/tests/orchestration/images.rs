@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mesh_core::object::TaskState;
 use mesh_core::testing::{Behaviour, VirtualCluster};
+use mesh_model::object::TaskState;
 
 /// The behaviour of a fake image. Its reference has the form `KIND:VERSION`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,11 +52,18 @@ impl Image {
         let usual = Behaviour::default();
         match self {
             Self::Good => usual,
-            Self::Missing => Behaviour { breaks: Some((TaskState::Preparing, TaskState::Rejected)), ..usual },
-            Self::NeverHealthy => {
-                Behaviour { breaks: Some((TaskState::Starting, TaskState::Failed)), ..usual }
-            }
-            Self::Crashes => Behaviour { ends: Some((CRASH_AFTER, TaskState::Failed)), ..usual },
+            Self::Missing => Behaviour {
+                breaks: Some((TaskState::Preparing, TaskState::Rejected)),
+                ..usual
+            },
+            Self::NeverHealthy => Behaviour {
+                breaks: Some((TaskState::Starting, TaskState::Failed)),
+                ..usual
+            },
+            Self::Crashes => Behaviour {
+                ends: Some((CRASH_AFTER, TaskState::Failed)),
+                ..usual
+            },
         }
     }
 }

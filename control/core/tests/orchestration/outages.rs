@@ -7,17 +7,19 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mesh_core::id::{Entropy, NodeId, TaskId};
-use mesh_core::object::{Service, Task};
-use mesh_core::spec::{Availability, NetworkAttachment, RestartCondition, ServiceMode, UpdateOrder};
 use mesh_core::store::Store;
 use mesh_core::testing::{Behaviour, Seeded, VirtualCluster, network_spec, service_spec, volume};
+use mesh_model::id::{Entropy, NodeId, TaskId};
+use mesh_model::object::{Service, Task};
+use mesh_model::spec::{Availability, NetworkAttachment, RestartCondition, ServiceMode, UpdateOrder};
 
 const STEPS: usize = 10;
 const AT_MOST_ONCE: &str = "mesh.at-most-once";
 const MANAGER: NodeId = NodeId::from_bits(1);
 /// The pauses between steps in milliseconds. Several are just past a deadline of the leader.
-const PAUSES: [u64; 11] = [0, 5, 300, 2_000, 3_200, 8_000, 10_100, 15_000, 31_000, 60_000, 125_000];
+const PAUSES: [u64; 11] = [
+    0, 5, 300, 2_000, 3_200, 8_000, 10_100, 15_000, 31_000, 60_000, 125_000,
+];
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -65,7 +67,14 @@ pub fn run(seed: u64, verbose: bool) {
     let count = 2 + u32::try_from(rng.below(5)).unwrap();
     let nodes = (1..=count).map(|node| NodeId::from_bits(node.into())).collect();
     let (cluster, backup) = (VirtualCluster::new(count, seed), Store::default());
-    let mut walk = Walk { cluster, rng, nodes, silent: BTreeSet::new(), backup, watch: RefCell::default() };
+    let mut walk = Walk {
+        cluster,
+        rng,
+        nodes,
+        silent: BTreeSet::new(),
+        backup,
+        watch: RefCell::default(),
+    };
     walk.deploy();
     for _ in 0..STEPS {
         let step = walk.any_step();
@@ -81,8 +90,10 @@ pub fn run(seed: u64, verbose: bool) {
     walk.pass(60_000);
     for service in walk.cluster.store.services() {
         let running = walk.nodes.iter().flat_map(|node| walk.cluster.running_on(*node));
-        let counts =
-            [running.filter(|it| it.service == service.id).count(), walk.cluster.live(service.id).len()];
+        let counts = [
+            running.filter(|it| it.service == service.id).count(),
+            walk.cluster.live(service.id).len(),
+        ];
         assert_eq!(
             counts,
             [wanted(&walk.cluster.store, service); 2],
@@ -96,7 +107,10 @@ pub fn run(seed: u64, verbose: bool) {
 fn wanted(store: &Store, service: &Service) -> usize {
     match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas as usize,
-        _ => store.nodes().filter(|node| node.spec.availability == Availability::Active).count(),
+        _ => store
+            .nodes()
+            .filter(|node| node.spec.availability == Availability::Active)
+            .count(),
     }
 }
 
@@ -107,8 +121,11 @@ impl Watch {
             return;
         }
         let running: Vec<_> = nodes.iter().flat_map(|node| cluster.running_on(*node)).collect();
-        let ready: BTreeMap<_, _> =
-            running.iter().filter(|it| it.should_run()).map(|it| (it.id, it.clone())).collect();
+        let ready: BTreeMap<_, _> = running
+            .iter()
+            .filter(|it| it.should_run())
+            .map(|it| (it.id, it.clone()))
+            .collect();
         for task in self.ready.values().chain(&running) {
             let service = cluster.store.service(task.service).unwrap();
             if !ready.contains_key(&task.id) && self.stopped.insert(task.id) {
@@ -121,8 +138,13 @@ impl Watch {
                 );
             }
         }
-        for task in running.iter().filter(|it| it.service_name.as_str() == "singleton") {
-            let copies = running.iter().filter(|it| (it.service, it.slot) == (task.service, task.slot));
+        for task in running
+            .iter()
+            .filter(|it| it.service_name.as_str() == "singleton")
+        {
+            let copies = running
+                .iter()
+                .filter(|it| (it.service, it.slot) == (task.service, task.slot));
             assert_eq!(copies.count(), 1, "{} runs twice", task.slot_name());
         }
         self.ready = ready;
@@ -146,10 +168,15 @@ impl Walk {
 
     fn deploy(&mut self) {
         if self.pick(&[false, true]) {
-            self.cluster.update_node(MANAGER, |spec| spec.availability = Availability::Drain).unwrap();
+            self.cluster
+                .update_node(MANAGER, |spec| spec.availability = Availability::Drain)
+                .unwrap();
         }
         let step = Duration::from_millis(self.pick(&[5, 300, 1_500]));
-        self.cluster.set_behaviour(Behaviour { step, ..Behaviour::default() });
+        self.cluster.set_behaviour(Behaviour {
+            step,
+            ..Behaviour::default()
+        });
         let network = self.cluster.create_network(network_spec("net")).unwrap();
         for name in ["web", "global", "database", "singleton", "no-restart"] {
             let mut spec = service_spec(name, self.pick(&[1, 1, 2, 4]));
@@ -157,12 +184,20 @@ impl Walk {
                 "web" => spec.update.order = self.pick(&[UpdateOrder::StopFirst, UpdateOrder::StartFirst]),
                 _ if self.pick(&[false, true]) => continue,
                 "global" => spec.mode = ServiceMode::Global,
-                "database" => spec.task.container.options.mounts.push(volume("data-{{.Task.Slot}}")),
+                "database" => spec
+                    .task
+                    .container
+                    .options
+                    .mounts
+                    .push(volume("data-{{.Task.Slot}}")),
                 "singleton" => drop(spec.labels.insert(AT_MOST_ONCE.to_owned(), "on".to_owned())),
                 _ => spec.task.restart.condition = RestartCondition::None,
             }
             if self.pick(&[false, true]) {
-                spec.task.networks.push(NetworkAttachment { network, aliases: Vec::new() });
+                spec.task.networks.push(NetworkAttachment {
+                    network,
+                    aliases: Vec::new(),
+                });
             }
             self.cluster.create_service(spec).unwrap();
         }
@@ -213,7 +248,9 @@ impl Walk {
                 self.cluster.resume(node);
             }
             Step::IsolateManager => {
-                self.nodes.clone()[1..].iter().for_each(|node| self.take(Step::Silence(*node)));
+                self.nodes.clone()[1..]
+                    .iter()
+                    .for_each(|node| self.take(Step::Silence(*node)));
             }
             Step::Heal => {
                 for node in self.silent.clone() {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::object::{NodeState, Service, Task, TaskState, UpdateState};
-use mesh_core::spec::{ServiceMode, UpdateConfig, UpdateOrder};
 use mesh_core::store::Store;
+use mesh_model::id::{NodeId, ServiceId, TaskId};
+use mesh_model::object::{NodeState, Service, Task, TaskState, UpdateState};
+use mesh_model::spec::{ServiceMode, UpdateConfig, UpdateOrder};
 
 /// The key of a slot, which is one replica of a service. The key is `(slot number, None)` for a replicated service and
 /// `(0, node)` for a global service.
@@ -33,7 +33,10 @@ pub struct Rules {
 
 impl Rules {
     pub fn new(fault_free: bool) -> Self {
-        Self { fault_free, ..Self::default() }
+        Self {
+            fault_free,
+            ..Self::default()
+        }
     }
 
     /// Checks all invariants, unless the store is unchanged since the last call.
@@ -75,7 +78,12 @@ impl Rules {
             );
         }
         if let Some((state, desired)) = before {
-            assert!(state <= now.0, "{} went from {state} back to {}", task.name(), now.0);
+            assert!(
+                state <= now.0,
+                "{} went from {state} back to {}",
+                task.name(),
+                now.0
+            );
             assert!(
                 desired <= now.1,
                 "desired state of {} went from {desired} back to {}",
@@ -89,8 +97,9 @@ impl Rules {
     /// the task has served traffic. It is skipped if the task's node was ever disconnected or has been removed.
     fn check_deregistered_before_stop(&self, store: &Store, task: &Task) {
         let stopped = task.status.state == TaskState::Shutdown && self.served.contains(&task.id);
-        let there =
-            task.node.is_some_and(|node| store.node(node).is_some() && !self.ever_silent.contains(&node));
+        let there = task
+            .node
+            .is_some_and(|node| store.node(node).is_some() && !self.ever_silent.contains(&node));
         let cleared = task.departure.is_some_and(|departure| departure.deregistered);
         assert!(
             !stopped || !there || cleared,
@@ -117,7 +126,10 @@ impl Rules {
                 node.status.state == NodeState::Ready && !self.ever_silent.contains(&node.id)
             })
         };
-        let running = tasks.iter().filter(|task| task.status.state == TaskState::Running).filter(seen);
+        let running = tasks
+            .iter()
+            .filter(|task| task.status.state == TaskState::Running)
+            .filter(seen);
         let running: Vec<_> = running.map(|task| task.name()).collect();
         assert!(
             running.len() <= 1,
@@ -132,9 +144,14 @@ impl Rules {
     /// At most `parallelism` replicas may be starting at once. With the update order `stop-first`, at most
     /// `parallelism` replicas may lack a running task. With `start-first`, every replica must have a running task.
     fn check_availability(&mut self, service: &Service, places: &BTreeMap<SlotKey, Vec<Arc<Task>>>) {
-        let ServiceMode::Replicated { replicas } = service.spec.mode else { return };
+        let ServiceMode::Replicated { replicas } = service.spec.mode else {
+            return;
+        };
         let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-        let serving = places.values().filter(|tasks| tasks.iter().any(|task| serves(task))).count();
+        let serving = places
+            .values()
+            .filter(|tasks| tasks.iter().any(|task| serves(task)))
+            .count();
         let key = (service.id, u64::from(replicas));
         if serving >= wanted {
             self.fully_available.retain(|(id, _)| *id != service.id);
@@ -171,7 +188,11 @@ impl Rules {
 
 /// Returns the rollback config if the latest update was a rollback, and the update config otherwise.
 pub fn config(service: &Service) -> UpdateConfig {
-    let back = [UpdateState::RollbackStarted, UpdateState::RollbackPaused, UpdateState::RollbackCompleted];
+    let back = [
+        UpdateState::RollbackStarted,
+        UpdateState::RollbackPaused,
+        UpdateState::RollbackCompleted,
+    ];
     match &service.update {
         Some(update) if back.contains(&update.state) => service.spec.rollback,
         _ => service.spec.update,
@@ -194,12 +215,18 @@ pub fn places(store: &Store, service: ServiceId) -> BTreeMap<SlotKey, Vec<Arc<Ta
 }
 
 fn history_is_short(store: &Store, service: &Service, place: SlotKey, tasks: &[Arc<Task>]) {
-    let limit = store.cluster().map_or(5, |cluster| cluster.spec.task_history_limit);
+    let limit = store
+        .cluster()
+        .map_or(5, |cluster| cluster.spec.task_history_limit);
     let ended = tasks.iter().filter(|task| task.status.state.is_final()).count();
     let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
     // Tolerate one more ended task than the task history limit allows. When a task ends, the leader does not delete the
     // replica's oldest task immediately, but in its next batch of writes.
-    assert!(ended <= limit + 1, "{} {place:?} keeps {ended} ended tasks", service.spec.name);
+    assert!(
+        ended <= limit + 1,
+        "{} {place:?} keeps {ended} ended tasks",
+        service.spec.name
+    );
 }
 
 /// Returns whether the service has no update or rollback in progress. Also returns `true` if the update or rollback is

@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_core::id::{Entropy, NodeId, ServiceId};
-use mesh_core::object::{NodeState, Service, Task, TaskState, UpdateState};
-use mesh_core::spec::{
+use mesh_core::testing::{Behaviour, Seeded, VirtualCluster, service_spec};
+use mesh_model::id::{Entropy, NodeId, ServiceId};
+use mesh_model::object::{NodeState, Service, Task, TaskState, UpdateState};
+use mesh_model::spec::{
     Availability, FailureAction, RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig, UpdateOrder,
 };
-use mesh_core::testing::{Behaviour, Seeded, VirtualCluster, service_spec};
 
 use crate::images::Image;
 use crate::rules::{LONG, Rules, is_terminal, serves};
@@ -48,12 +48,29 @@ pub fn run(seed: u64, verbose: bool) {
     let fault_free = rng.below(2) == 0;
     let nodes = 2 + u32::try_from(rng.below(6)).unwrap();
     let cluster = VirtualCluster::new(nodes, seed);
-    let rules = RefCell::new(Rules { verbose, ..Rules::new(fault_free) });
-    let ids = (1..=nodes).map(|node| NodeId::from_bits(u128::from(node))).collect();
-    let mut walk = Walk { cluster, rules, rng, nodes: ids, services: Vec::new(), version: 1, verbose };
+    let rules = RefCell::new(Rules {
+        verbose,
+        ..Rules::new(fault_free)
+    });
+    let ids = (1..=nodes)
+        .map(|node| NodeId::from_bits(u128::from(node)))
+        .collect();
+    let mut walk = Walk {
+        cluster,
+        rules,
+        rng,
+        nodes: ids,
+        services: Vec::new(),
+        version: 1,
+        verbose,
+    };
     walk.begin();
     for _ in 0..STEPS {
-        let step = if fault_free { walk.fault_free_step() } else { walk.any_step() };
+        let step = if fault_free {
+            walk.fault_free_step()
+        } else {
+            walk.any_step()
+        };
         walk.take(step);
         let pause = [0, 3, 20, 500, 3_000, 10_000, 30_000][walk.pick(7)];
         walk.pass(Duration::from_millis(pause));
@@ -82,7 +99,11 @@ impl Walk {
     fn begin(&mut self) {
         let stop = Duration::from_millis([20, 500, 3_000][self.pick(3)]);
         let linger = Duration::from_millis([0, 500, 5_000][self.pick(3)]);
-        self.cluster.set_behaviour(Behaviour { stop, linger, ..Behaviour::default() });
+        self.cluster.set_behaviour(Behaviour {
+            stop,
+            linger,
+            ..Behaviour::default()
+        });
         for number in 0..=self.pick(3) {
             let replicas = 1 + u32::try_from(self.pick(6)).unwrap();
             let spec = self.spec(&format!("s{number}"), replicas);
@@ -105,7 +126,10 @@ impl Walk {
             ..RestartPolicy::default()
         };
         spec.task.container.image = Image::Good.version(1);
-        spec.labels.insert("mesh.drain".to_owned(), ["0s", "100ms", "2s"][self.pick(3)].to_owned());
+        spec.labels.insert(
+            "mesh.drain".to_owned(),
+            ["0s", "100ms", "2s"][self.pick(3)].to_owned(),
+        );
         spec
     }
 
@@ -113,8 +137,11 @@ impl Walk {
         UpdateConfig {
             parallelism: self.rng.below(4),
             delay: Duration::from_millis([0, 50, 2_000][self.pick(3)]),
-            failure_action: [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback]
-                [self.pick(actions)],
+            failure_action: [
+                FailureAction::Pause,
+                FailureAction::Continue,
+                FailureAction::Rollback,
+            ][self.pick(actions)],
             monitor: Duration::from_millis([0, 1_000, 5_000][self.pick(3)]),
             max_failure_ratio: [0.0, 0.3, 1.0][self.pick(3)],
             order,
@@ -128,7 +155,10 @@ impl Walk {
             0 => Step::Force { service },
             1 => Step::Rollback { service },
             2 => Step::NewLeader,
-            _ => Step::Update { service, image: Image::Good },
+            _ => Step::Update {
+                service,
+                image: Image::Good,
+            },
         }
     }
 
@@ -140,12 +170,23 @@ impl Walk {
             1 | 2 => Step::Resume { node },
             3 | 4 => Step::Availability { node, availability },
             5 => Step::NewLeader,
-            6 => Step::Losses { percent: [0, 10, 30][self.pick(3)] },
+            6 => Step::Losses {
+                percent: [0, 10, 30][self.pick(3)],
+            },
             7 => Step::Force { service },
             8 => Step::Rollback { service },
-            9 => Step::Scale { service, replicas: u32::try_from(self.pick(9)).unwrap() },
-            10 => Step::Update { service, image: Image::BAD[self.pick(3)] },
-            _ => Step::Update { service, image: Image::Good },
+            9 => Step::Scale {
+                service,
+                replicas: u32::try_from(self.pick(9)).unwrap(),
+            },
+            10 => Step::Update {
+                service,
+                image: Image::BAD[self.pick(3)],
+            },
+            _ => Step::Update {
+                service,
+                image: Image::Good,
+            },
         }
     }
 
@@ -173,7 +214,9 @@ impl Walk {
             }
             Step::Resume { node } => self.cluster.resume(self.nodes[node]),
             Step::Availability { node, availability } => {
-                self.cluster.update_node(self.nodes[node], |spec| spec.availability = availability).unwrap();
+                self.cluster
+                    .update_node(self.nodes[node], |spec| spec.availability = availability)
+                    .unwrap();
             }
             Step::NewLeader => self.cluster.new_leader(),
             Step::Losses { percent } => self.cluster.loss = percent,
@@ -181,7 +224,9 @@ impl Walk {
     }
 
     fn update(&mut self, service: usize, change: impl FnOnce(&mut ServiceSpec)) {
-        self.cluster.update_service(self.services[service], change).unwrap();
+        self.cluster
+            .update_service(self.services[service], change)
+            .unwrap();
     }
 
     /// Rolls the service back, and asserts that this fails only if there is no previous spec.
@@ -190,10 +235,19 @@ impl Walk {
         let before = self.service(id);
         match self.cluster.rollback_service(id) {
             Ok(()) => {
-                let previous = *before.previous_spec.expect("the service should have had a previous spec");
-                assert_eq!(self.service(id).spec, previous, "a rollback should restore the previous spec");
+                let previous = *before
+                    .previous_spec
+                    .expect("the service should have had a previous spec");
+                assert_eq!(
+                    self.service(id).spec,
+                    previous,
+                    "a rollback should restore the previous spec"
+                );
             }
-            Err(_) => assert!(before.previous_spec.is_none(), "rollback failed despite a previous spec"),
+            Err(_) => assert!(
+                before.previous_spec.is_none(),
+                "rollback failed despite a previous spec"
+            ),
         }
     }
 
@@ -216,12 +270,21 @@ impl Walk {
 
     /// Asserts that every replicated service is spread evenly over all nodes. Call this only in runs without failures.
     fn is_spread(&self) {
-        for service in self.cluster.store.services().filter(|service| !service.spec.mode.is_global()) {
+        for service in self
+            .cluster
+            .store
+            .services()
+            .filter(|service| !service.spec.mode.is_global())
+        {
             let live = self.cluster.live(service.id);
             let on = |node: &NodeId| live.iter().filter(|task| task.node == Some(*node)).count();
             let counts: Vec<usize> = self.nodes.iter().map(on).collect();
             let (most, fewest) = (counts.iter().max().unwrap(), counts.iter().min().unwrap());
-            assert!(most - fewest <= 1, "{} is spread unevenly: {counts:?}", service.spec.name);
+            assert!(
+                most - fewest <= 1,
+                "{} is spread unevenly: {counts:?}",
+                service.spec.name
+            );
         }
     }
 
@@ -235,11 +298,17 @@ impl Walk {
         self.cluster.loss = 0;
         for node in self.nodes.clone() {
             self.cluster.resume(node);
-            self.cluster.update_node(node, |spec| spec.availability = Availability::Active).unwrap();
+            self.cluster
+                .update_node(node, |spec| spec.availability = Availability::Active)
+                .unwrap();
         }
         self.until_terminal();
         self.pass(Duration::from_secs(30));
-        assert!(self.cluster.store.services().all(|service| is_terminal(service)), "{:?}", self.updates());
+        assert!(
+            self.cluster.store.services().all(|service| is_terminal(service)),
+            "{:?}",
+            self.updates()
+        );
         self.settled();
         for id in self.services.clone() {
             self.check_end(id);
@@ -257,10 +326,22 @@ impl Walk {
             let service = self.service(id);
             let state = service.update.as_ref().map(|update| update.state);
             let none = self.wanted(&service) == 0;
-            assert!(none || state == Some(UpdateState::Completed), "{}: {state:?}", service.spec.name);
+            assert!(
+                none || state == Some(UpdateState::Completed),
+                "{}: {state:?}",
+                service.spec.name
+            );
             let live = self.cluster.live(id);
-            assert!(live.iter().all(|task| task.spec.container.image == service.spec.task.container.image));
-            assert_eq!(self.cluster.running(id), self.wanted(&service), "{}", service.spec.name);
+            assert!(
+                live.iter()
+                    .all(|task| task.spec.container.image == service.spec.task.container.image)
+            );
+            assert_eq!(
+                self.cluster.running(id),
+                self.wanted(&service),
+                "{}",
+                service.spec.name
+            );
         }
         self.cluster.check_assignments();
     }
@@ -268,9 +349,15 @@ impl Walk {
     /// Runs the cluster until every node is `Ready`.
     fn settled(&mut self) {
         let ready = |cluster: &VirtualCluster| {
-            cluster.store.nodes().all(|node| node.status.state == NodeState::Ready)
+            cluster
+                .store
+                .nodes()
+                .all(|node| node.status.state == NodeState::Ready)
         };
-        assert!(self.cluster.run_until(LONG, ready).is_some(), "every node should become ready");
+        assert!(
+            self.cluster.run_until(LONG, ready).is_some(),
+            "every node should become ready"
+        );
     }
 
     fn wanted(&self, service: &Service) -> usize {
@@ -288,19 +375,31 @@ impl Walk {
         let service = self.service(id);
         let live = self.cluster.live(id);
         let stuck = |task: &Task| task.status.state < TaskState::Assigned;
-        assert!(!live.iter().any(stuck), "{}: every task should have a node", service.spec.name);
+        assert!(
+            !live.iter().any(stuck),
+            "{}: every task should have a node",
+            service.spec.name
+        );
         let good = service.spec.task.container.image.starts_with("good");
         let state = service.update.as_ref().map(|update| update.state);
-        let done = matches!(state, None | Some(UpdateState::Completed | UpdateState::RollbackCompleted));
+        let done = matches!(
+            state,
+            None | Some(UpdateState::Completed | UpdateState::RollbackCompleted)
+        );
         if !(done && good) {
             return;
         }
-        let (old, new) = (|task: &Task| task.spec.force_update, service.spec.task.force_update);
+        let (old, new) = (
+            |task: &Task| task.spec.force_update,
+            service.spec.task.force_update,
+        );
         let image = &service.spec.task.container.image;
         let is_new = |task: &Task| task.spec.container.image == *image && old(task) == new;
         let all = live.iter().all(|task| is_new(task) && serves(task));
-        let shown: Vec<_> =
-            live.iter().map(|task| (task.name(), task.spec_version, task.status.state)).collect();
+        let shown: Vec<_> = live
+            .iter()
+            .map(|task| (task.name(), task.spec_version, task.status.state))
+            .collect();
         assert!(
             all,
             "{}: update state is {state:?}, but not every task serves the current spec: {shown:?}",
@@ -308,7 +407,18 @@ impl Walk {
         );
         let place = |task: &Task| (task.slot, task.node.filter(|_| task.slot == 0));
         let places: BTreeSet<_> = live.iter().map(place).collect();
-        assert_eq!(places.len(), live.len(), "{}: each slot should have one live task", service.spec.name);
-        assert_eq!(live.len(), self.wanted(&service), "{}: {:?}", service.spec.name, service.update);
+        assert_eq!(
+            places.len(),
+            live.len(),
+            "{}: each slot should have one live task",
+            service.spec.name
+        );
+        assert_eq!(
+            live.len(),
+            self.wanted(&service),
+            "{}: {:?}",
+            service.spec.name,
+            service.update
+        );
     }
 }

@@ -4,10 +4,10 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use mesh_core::id::{NodeId, ServiceId};
-use mesh_core::object::{Service, UpdateState};
-use mesh_core::spec::{FailureAction, UpdateConfig, UpdateOrder};
 use mesh_core::testing::{VirtualCluster, service_spec};
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::object::{Service, UpdateState};
+use mesh_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
 
 use crate::broken;
 use crate::images::{CRASH_AFTER, Image};
@@ -18,7 +18,11 @@ const ORDERS: [UpdateOrder; 2] = [UpdateOrder::StopFirst, UpdateOrder::StartFirs
 const PARALLELISMS: [u64; 4] = [0, 1, 2, REPLICAS as u64];
 const DELAYS: [u64; 2] = [0, 2_000];
 const MONITORS: [u64; 3] = [0, 200, 3_000];
-const ACTIONS: [FailureAction; 3] = [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback];
+const ACTIONS: [FailureAction; 3] = [
+    FailureAction::Pause,
+    FailureAction::Continue,
+    FailureAction::Rollback,
+];
 const RATIOS: [f32; 3] = [0.0, 0.5, 1.0];
 
 /// The fault injected into an update.
@@ -74,7 +78,10 @@ impl Case {
             failure_action: choose(number, &ACTIONS),
             max_failure_ratio: choose(number, &RATIOS),
         };
-        Self { config, fault: choose(number, &FAULTS) }
+        Self {
+            config,
+            fault: choose(number, &FAULTS),
+        }
     }
 
     /// Returns whether the injected fault makes every new task fail in a way that counts as an update failure.
@@ -104,12 +111,22 @@ const STRIDE: usize = 13;
 
 #[test]
 fn rolling_update_ends_in_expected_state_for_each_update_config() {
-    let stride = if std::env::var_os("MESH_LONG").is_some() { 1 } else { STRIDE };
+    let stride = if std::env::var_os("MESH_LONG").is_some() {
+        1
+    } else {
+        STRIDE
+    };
     let case = |number| Case::new(usize::try_from(number).unwrap() * stride);
     let broken = broken((CASES / stride) as u64, |number| run(case(number)));
-    let failures: Vec<_> =
-        broken.iter().map(|(number, text)| format!("{number} {:?}: {text}", case(*number))).collect();
-    assert!(failures.is_empty(), "{} of {CASES} cases: {failures:#?}", failures.len());
+    let failures: Vec<_> = broken
+        .iter()
+        .map(|(number, text)| format!("{number} {:?}: {text}", case(*number)))
+        .collect();
+    assert!(
+        failures.is_empty(),
+        "{} of {CASES} cases: {failures:#?}",
+        failures.len()
+    );
 }
 
 fn run(case: Case) {
@@ -117,17 +134,30 @@ fn run(case: Case) {
     let mut spec = service_spec("web", REPLICAS);
     spec.task.container.image = Image::Good.version(1);
     spec.task.restart.delay = Duration::from_millis(300);
-    (spec.update, spec.rollback) =
-        (case.config, UpdateConfig { monitor: case.config.monitor, ..UpdateConfig::default() });
+    (spec.update, spec.rollback) = (
+        case.config,
+        UpdateConfig {
+            monitor: case.config.monitor,
+            ..UpdateConfig::default()
+        },
+    );
     spec.rollback.order = case.config.order;
     let web = cluster.create_service(spec.clone()).unwrap();
     let whole = |cluster: &VirtualCluster| cluster.running(web) == REPLICAS as usize;
-    cluster.run_until(LONG, whole).expect("the first version should start");
+    cluster
+        .run_until(LONG, whole)
+        .expect("the first version should start");
 
     let rules = RefCell::new(Rules::new(matches!(case.fault, Fault::None | Fault::Leader)));
-    let image = if let Fault::Image(image) = case.fault { image } else { Image::Good };
+    let image = if let Fault::Image(image) = case.fault {
+        image
+    } else {
+        Image::Good
+    };
     let image = image.publish(&mut cluster, 2);
-    cluster.update_service(web, |spec| spec.task.container.image = image).unwrap();
+    cluster
+        .update_service(web, |spec| spec.task.container.image = image)
+        .unwrap();
     inject_fault(&mut cluster, web, case, &rules);
     let done = cluster.run_until(LONG, |cluster| {
         rules.borrow_mut().check_invariants(&cluster.store);
@@ -137,10 +167,17 @@ fn run(case: Case) {
     assert!(done.is_some(), "the update did not finish: {:?}", service.update);
     let update = service.update.clone().unwrap();
     assert_eq!(update.state, case.ends_as(), "{}", update.message);
-    assert_eq!(update.completed_at.is_some(), update.state != UpdateState::Paused, "{update:?}");
+    assert_eq!(
+        update.completed_at.is_some(),
+        update.state != UpdateState::Paused,
+        "{update:?}"
+    );
     cluster.run_for(Duration::from_mins(1));
     let after = cluster.store.service(web).unwrap().update.clone().unwrap();
-    assert_eq!(after.state, update.state, "the final update state must not change");
+    assert_eq!(
+        after.state, update.state,
+        "the final update state must not change"
+    );
     assert_serving_version(&cluster, web, case, &spec.task.container.image);
 }
 
@@ -148,7 +185,11 @@ fn run(case: Case) {
 fn inject_fault(cluster: &mut VirtualCluster, web: ServiceId, case: Case, rules: &RefCell<Rules>) {
     let middle = |cluster: &VirtualCluster| {
         rules.borrow_mut().check_invariants(&cluster.store);
-        let new = cluster.live(web).iter().filter(|task| task.spec_version > 1).count();
+        let new = cluster
+            .live(web)
+            .iter()
+            .filter(|task| task.spec_version > 1)
+            .count();
         new >= 1
     };
     match case.fault {
@@ -168,13 +209,20 @@ fn inject_fault(cluster: &mut VirtualCluster, web: ServiceId, case: Case, rules:
 
 fn assert_serving_version(cluster: &VirtualCluster, web: ServiceId, case: Case, old: &str) {
     let live = cluster.live(web);
-    let of =
-        |image: &str| live.iter().filter(|task| serves(task) && task.spec.container.image == image).count();
+    let of = |image: &str| {
+        live.iter()
+            .filter(|task| serves(task) && task.spec.container.image == image)
+            .count()
+    };
     let (replicas, service) = (REPLICAS as usize, cluster.store.service(web).unwrap());
     let parallelism = usize::try_from(case.config.parallelism).unwrap();
     match case.ends_as() {
         UpdateState::Completed if !matches!(case.fault, Fault::Image(_)) => {
-            assert_eq!(of(&Image::Good.version(2)), replicas, "all tasks should run the new image");
+            assert_eq!(
+                of(&Image::Good.version(2)),
+                replicas,
+                "all tasks should run the new image"
+            );
         }
         UpdateState::RollbackCompleted => {
             assert_eq!(of(old), replicas, "all tasks should run the old image");
@@ -183,14 +231,21 @@ fn assert_serving_version(cluster: &VirtualCluster, web: ServiceId, case: Case, 
         UpdateState::Paused
             if case.config.order == UpdateOrder::StartFirst && case.fault != Fault::Image(Image::Crashes) =>
         {
-            assert_eq!(of(old), replicas, "old tasks should serve until new ones are running");
+            assert_eq!(
+                of(old),
+                replicas,
+                "old tasks should serve until new ones are running"
+            );
         }
         UpdateState::Paused
             if case.config.max_failure_ratio < 0.1
                 && parallelism > 0
                 && case.fault != Fault::Image(Image::Crashes) =>
         {
-            assert!(of(old) + parallelism >= replicas, "at most `parallelism` old tasks should be stopped");
+            assert!(
+                of(old) + parallelism >= replicas,
+                "at most `parallelism` old tasks should be stopped"
+            );
         }
         _ => {}
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
-use mesh_core::encryption::is_assigned_number;
 use mesh_dataplane::netlink::{Link, LinkKind, Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
+use mesh_model::encryption::is_assigned_number;
 use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
@@ -59,7 +59,13 @@ impl LocalAddress {
             LinkKind::Other(kind) if kind.is_empty() => Rank::Physical,
             _ => Rank::Virtual,
         };
-        Self { interface: link.name.clone(), address, subnet: net.trunc(), rank, has_carrier: link.carrier }
+        Self {
+            interface: link.name.clone(),
+            address,
+            subnet: net.trunc(),
+            rank,
+            has_carrier: link.carrier,
+        }
     }
 }
 
@@ -78,12 +84,17 @@ fn is_docker_bridge(name: &str) -> bool {
 /// Returns the host's addresses, in the order of their interface indexes. Omits the node's assigned number, and IPv6
 /// loopback and link-local addresses. Fails if a netlink request fails.
 pub async fn local_addresses() -> Result<Vec<LocalAddress>, DaemonError> {
-    read_addresses().await.map_err(|error| DaemonError::part("reading the host's addresses", &error))
+    read_addresses()
+        .await
+        .map_err(|error| DaemonError::part("reading the host's addresses", &error))
 }
 
 async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
     let netlink = Netlink::open(&Netns::current()?)?;
-    let (all, unstable) = (netlink.all_addresses().await?, netlink.unstable_addresses().await?);
+    let (all, unstable) = (
+        netlink.all_addresses().await?,
+        netlink.unstable_addresses().await?,
+    );
     let mut found = Vec::new();
     for (index, nets) in all {
         for net in nets {
@@ -93,7 +104,11 @@ async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
                 && !(link.name == "lo" && is_assigned_number(address))
             {
                 let local = LocalAddress::new(&link, net);
-                let rank = if unstable.contains(&address) { Rank::Excluded } else { local.rank };
+                let rank = if unstable.contains(&address) {
+                    Rank::Excluded
+                } else {
+                    local.rank
+                };
                 found.push(LocalAddress { rank, ..local });
             }
         }
@@ -104,20 +119,31 @@ async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
 /// Resolves `remote` (`HOST:PORT`). IPv4 addresses come first, because only they work without encryption. Fails if the
 /// name cannot be resolved.
 pub async fn look_up(remote: &str) -> std::io::Result<Vec<SocketAddr>> {
-    Ok(first_of_each_family(lookup_host(remote).await?, SocketAddr::is_ipv4))
+    Ok(first_of_each_family(
+        lookup_host(remote).await?,
+        SocketAddr::is_ipv4,
+    ))
 }
 
 /// Resolves each of `remotes` with [`look_up`]. Skips names that cannot be resolved.
 pub async fn look_up_all(remotes: &[String]) -> Vec<SocketAddr> {
-    join_all(remotes.iter().map(|remote| look_up(remote))).await.into_iter().flatten().flatten().collect()
+    join_all(remotes.iter().map(|remote| look_up(remote)))
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
 }
 
 /// Returns the local source address that the host would use to reach `remotes` (`HOST:PORT`). Uses the first remote
 /// that has a route, and sends no packet to it.
 pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
     for addr in look_up_all(remotes).await {
-        let any: IpAddr =
-            if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if addr.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         if let Ok(socket) = UdpSocket::bind((any, 0)).await
             && socket.connect(addr).await.is_ok()
         {
@@ -130,9 +156,15 @@ pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
 /// Returns the local address of a TCP connection to one of `managers`, or `None` if none accepts a connection. A route
 /// alone proves nothing, because the default route also covers a private network whose interface has failed.
 pub async fn connection_source(managers: &[SocketAddr]) -> Option<IpAddr> {
-    let connections =
-        join_all(managers.iter().map(|addr| timeout(CONNECT_TIMEOUT, TcpStream::connect(addr))));
-    connections.await.into_iter().find_map(|stream| Some(stream.ok()?.ok()?.local_addr().ok()?.ip()))
+    let connections = join_all(
+        managers
+            .iter()
+            .map(|addr| timeout(CONNECT_TIMEOUT, TcpStream::connect(addr))),
+    );
+    connections
+        .await
+        .into_iter()
+        .find_map(|stream| Some(stream.ok()?.ok()?.local_addr().ok()?.ip()))
 }
 
 /// The host's network configuration, which is used to auto-detect a new node's advertise address.
@@ -155,7 +187,10 @@ impl Host<'_> {
     pub(super) fn detect(&self) -> Result<IpAddr, DaemonError> {
         let is_allowed = |it: &&LocalAddress| self.uplinks.is_empty() || self.uplinks.contains(&it.interface);
         let allowed = self.addresses.iter().filter(is_allowed);
-        if let Some(routed) = allowed.clone().find(|local| Some(local.address) == self.route_source) {
+        if let Some(routed) = allowed
+            .clone()
+            .find(|local| Some(local.address) == self.route_source)
+        {
             // The kernel prefers a temporary IPv6 address as the source, but that address expires within days.
             let is_unstable = routed.address.is_ipv6() && routed.rank == Rank::Excluded;
             let siblings =
@@ -167,7 +202,9 @@ impl Host<'_> {
             [only] => Ok(only.address),
             several => {
                 let named = |it: &&LocalAddress| format!("{} on interface {}", it.address, it.interface);
-                Err(DaemonError::ManyAddresses { addresses: several.iter().map(named).collect() })
+                Err(DaemonError::ManyAddresses {
+                    addresses: several.iter().map(named).collect(),
+                })
             }
         }
     }
@@ -179,14 +216,21 @@ pub(super) fn candidates<'a>(
     addresses: impl Iterator<Item = &'a LocalAddress> + Clone,
 ) -> Vec<&'a LocalAddress> {
     let order = |local: &LocalAddress| (local.address.is_ipv6(), local.rank);
-    let best = addresses.clone().filter(|local| local.rank != Rank::Excluded).map(order).min();
+    let best = addresses
+        .clone()
+        .filter(|local| local.rank != Rank::Excluded)
+        .map(order)
+        .min();
     addresses.filter(|local| Some(order(local)) == best).collect()
 }
 
 /// Returns the addresses in `machine` at which other hosts may reach this host. Addresses of NICs take precedence.
 pub(super) fn reachable(machine: &[LocalAddress]) -> Vec<IpAddr> {
-    let is_for_guests =
-        |it: &LocalAddress| GUEST_BRIDGES.iter().any(|prefix| it.interface.starts_with(prefix));
+    let is_for_guests = |it: &LocalAddress| {
+        GUEST_BRIDGES
+            .iter()
+            .any(|prefix| it.interface.starts_with(prefix))
+    };
     let mut usable: Vec<_> = machine
         .iter()
         .filter(|it| it.rank != Rank::Excluded && it.has_carrier && !is_for_guests(it))
@@ -198,5 +242,8 @@ pub(super) fn reachable(machine: &[LocalAddress]) -> Vec<IpAddr> {
 /// Returns up to [`PER_FAMILY_MAX`] IPv4 addresses, followed by up to as many IPv6 addresses.
 fn first_of_each_family<T>(addresses: impl Iterator<Item = T>, is_ipv4: fn(&T) -> bool) -> Vec<T> {
     let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(is_ipv4);
-    [ipv4, ipv6].into_iter().flat_map(|family| family.into_iter().take(PER_FAMILY_MAX)).collect()
+    [ipv4, ipv6]
+        .into_iter()
+        .flat_map(|family| family.into_iter().take(PER_FAMILY_MAX))
+        .collect()
 }

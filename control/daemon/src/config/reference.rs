@@ -37,29 +37,45 @@ fn file_keys() -> BTreeSet<String> {
 
 /// Splits the help text of a flag into the description and the value from its `[default: …]` note.
 fn help_and_default(arg: &Arg) -> (String, String) {
-    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
-    let parts =
-        help.split_once(" [default: ").and_then(|(summary, rest)| Some((summary, rest.split_once(']')?)));
+    let help = arg
+        .get_long_help()
+        .or(arg.get_help())
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let parts = help
+        .split_once(" [default: ")
+        .and_then(|(summary, rest)| Some((summary, rest.split_once(']')?)));
     let (summary, (default, rest)) =
         parts.unwrap_or_else(|| panic!("the help text of {arg} needs a `[default: …]` note"));
     let is_literal = !default.contains([' ', '`']) && !["none", "all", "detected"].contains(&default);
-    let default = if is_literal { format!("`{default}`") } else { default.to_owned() };
+    let default = if is_literal {
+        format!("`{default}`")
+    } else {
+        default.to_owned()
+    };
     (format!("{summary}.{}", rest.trim_start_matches('.')), default)
 }
 
 /// Returns a table row with the usage and the description of each command below `parent`.
 fn commands(parent: &Command) -> Vec<[String; 2]> {
-    let visible =
-        parent.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help");
+    let visible = parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set() && command.get_name() != "help");
     let rows = visible.flat_map(|command| {
         if command.has_subcommands() {
             return commands(command);
         }
         let usage = command.clone().render_usage().to_string();
-        let options = command.get_arguments().filter(|arg| !arg.is_positional() && arg.get_id() != "help");
-        let options: Vec<String> =
-            options.filter(|arg| !arg.is_hide_set()).map(|arg| format!("[{arg}]")).collect();
-        let usage = usage.trim_start_matches("Usage: ").replace("[OPTIONS]", &options.join(" "));
+        let options = command
+            .get_arguments()
+            .filter(|arg| !arg.is_positional() && arg.get_id() != "help");
+        let options: Vec<String> = options
+            .filter(|arg| !arg.is_hide_set())
+            .map(|arg| format!("[{arg}]"))
+            .collect();
+        let usage = usage
+            .trim_start_matches("Usage: ")
+            .replace("[OPTIONS]", &options.join(" "));
         vec![[format!("`{usage}`"), format!("{}.", command.get_about().unwrap())]]
     });
     rows.collect()
@@ -72,24 +88,49 @@ fn meshd_reference_page_is_current() {
     command.build();
     let mut keys = file_keys();
     let (mut rows, mut sections) = (Vec::new(), Vec::new());
-    for arg in command.get_arguments().filter(|arg| arg.get_action().takes_values()) {
+    for arg in command
+        .get_arguments()
+        .filter(|arg| arg.get_action().takes_values())
+    {
         let flag = arg.get_long().unwrap();
-        let variable = arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
-        let key = keys.take(&arg.get_id().as_str().replace('_', "-")).map(|key| format!("`{key}`"));
+        let variable = arg
+            .get_env()
+            .map(|name| format!("`{}`", name.display()))
+            .unwrap_or_default();
+        let key = keys
+            .take(&arg.get_id().as_str().replace('_', "-"))
+            .map(|key| format!("`{key}`"));
         let (help, default) = help_and_default(arg);
-        rows.push([format!("[`--{flag}`](#--{flag})"), variable, key.unwrap_or_default(), default]);
-        let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+        rows.push([
+            format!("[`--{flag}`](#--{flag})"),
+            variable,
+            key.unwrap_or_default(),
+            default,
+        ]);
+        let short = arg
+            .get_short()
+            .map(|short| format!("-{short}, "))
+            .unwrap_or_default();
         sections.push(format!("### `--{flag}`\n\n`{short}{arg}`: {help}"));
     }
-    let stop_tasks = command.get_arguments().find(|arg| arg.get_id() == "stop_tasks").unwrap();
+    let stop_tasks = command
+        .get_arguments()
+        .find(|arg| arg.get_id() == "stop_tasks")
+        .unwrap();
     let stop_tasks = format!("## `--stop-tasks`\n\n{}", stop_tasks.get_long_help().unwrap());
-    assert!(keys.is_empty(), "these keys of the configuration file have no flag: {keys:?}");
+    assert!(
+        keys.is_empty(),
+        "these keys of the configuration file have no flag: {keys:?}"
+    );
 
     let blocks = [
         INTRODUCTION.to_owned(),
         format!("```toml\n{EXAMPLE}\n```"),
         SETTINGS.to_owned(),
-        page::table(["Flag", "Environment variable", "Configuration key", "Default"], rows),
+        page::table(
+            ["Flag", "Environment variable", "Configuration key", "Default"],
+            rows,
+        ),
         sections.join("\n\n"),
         stop_tasks,
         "## Commands\n\nThese commands do not start the daemon.".to_owned(),
@@ -111,13 +152,19 @@ fn packaged_configuration_file_shows_every_setting() {
         .filter_map(|line| line.strip_prefix('#'))
         .filter(|line| line.starts_with(char::is_alphabetic))
         .collect();
-    let mut keys: BTreeSet<_> =
-        settings.iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect();
+    let mut keys: BTreeSet<_> = settings
+        .iter()
+        .map(|line| line.split(' ').next().unwrap().to_owned())
+        .collect();
     // The packaged file omits this hidden setting, which is only needed for test clusters.
     keys.insert("docker-dir".to_owned());
     assert_eq!(keys, file_keys());
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, settings.join("\n")).unwrap();
-    Config::new(Settings { config: Some(file.path().to_owned()), ..Settings::default() }).unwrap();
+    Config::new(Settings {
+        config: Some(file.path().to_owned()),
+        ..Settings::default()
+    })
+    .unwrap();
 }

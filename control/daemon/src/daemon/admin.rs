@@ -5,10 +5,10 @@ use std::time::SystemTime;
 
 use mesh_api_server::backend::InitRequest;
 use mesh_core::command::begin_root_rotation;
-use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_identity::{LockError, UnlockKey};
-use mesh_manager::root_rotation;
+use mesh_manager::jobs::root_rotation;
+use mesh_model::id::NodeId;
 use mesh_process::essential;
 use mesh_raft::{ForcedCluster, TransactError};
 use mesh_rpc::clock::now;
@@ -42,10 +42,15 @@ impl Daemon {
             changed_addresses(&self.inner.config, &membership, requested_by_init(request)).await?;
         // Spawn a task so that the operation completes even if the request is cancelled.
         let forcing = essential::spawn("force-new-cluster", async move {
-            member.membership().change(|membership| membership.set_addresses(addresses)).await?;
+            member
+                .membership()
+                .change(|membership| membership.set_addresses(addresses))
+                .await?;
             member.manager().force_new_cluster().await
         });
-        forcing.await.map_err(|error| DaemonError::part("force-new-cluster", &error))??;
+        forcing
+            .await
+            .map_err(|error| DaemonError::part("force-new-cluster", &error))??;
         Ok(node)
     }
 
@@ -97,7 +102,9 @@ impl Daemon {
     }
 
     async fn start_unlocked(&self, locked: Box<Locked>, keys: Keys) -> Result<(), DaemonError> {
-        let Inner { config, state, api, .. } = &*self.inner;
+        let Inner {
+            config, state, api, ..
+        } = &*self.inner;
         let membership = locked.membership.clone();
         match ActiveNode::start(config, state, membership, keys, ManagerStart::Reopen, api, None).await {
             Ok(member) => {
@@ -117,7 +124,10 @@ impl Daemon {
     pub(super) async fn leave_while_locked(&self) -> Result<(), DaemonError> {
         let Inner { config, state, .. } = &*self.inner;
         if let Some(membership) = state.load()? {
-            state.save(&Membership { leaving: true, ..membership })?;
+            state.save(&Membership {
+                leaving: true,
+                ..membership
+            })?;
         }
         active_node::clear(config, None).await;
         let forgotten = state.forget();

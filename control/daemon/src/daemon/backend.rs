@@ -14,27 +14,27 @@ use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{
     AdminBackend, ClusterBackend, DockerBackend, InitRequest, JoinRequest, JoinTokens, NodeInfo,
-    ObserveBackend, ReplicatedStore, RestoreRequest,
+    ObserveBackend, RestoreRequest,
 };
-use mesh_api_server::engine::{Engine, SharedNetwork};
+use mesh_api_server::engine::Engine;
 use mesh_api_server::error::ApiError;
-use mesh_api_server::observe::backends::Frontend;
-use mesh_api_server::observe::diagnostics::Depth;
-use mesh_api_server::observe::flows::query::FlowQuery;
-use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
-use mesh_api_server::observe::monitor::Monitor;
 use mesh_api_server::observe::{paths, view};
-use mesh_api_server::standalone::StandaloneContainers;
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
 use mesh_dataplane::policy::PolicyCount;
 use mesh_dns::question::{Explanation, Question};
 use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
+use mesh_manager::jobs::monitor::Monitor;
 use mesh_manager::node_clients::NodeClients;
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::object::{Health, NodeDescription};
+use mesh_node_service::network::backends::Frontend;
+use mesh_node_service::network::flows::query::FlowQuery;
+use mesh_node_service::network::flows::{self, requests};
+use mesh_node_service::{ContainerBackend, NetworkBackend, ServiceError};
+use mesh_problems::Depth;
 use mesh_problems::NodeReport;
 use mesh_proxy::forward::Upstream;
 use mesh_raft::ForcedCluster;
@@ -43,14 +43,16 @@ use mesh_runtime::Runtime;
 use mesh_runtime::health::log::HealthHistory;
 use mesh_runtime::images::Images;
 use mesh_runtime::volume::Volumes;
+use mesh_standalone::{SharedNetwork, StandaloneContainers};
+use mesh_watch::{EventHistory, ReplicatedStore};
 use tokio::sync::watch;
 
 use super::Daemon;
-use crate::backups::{BackupKind, LocalBackups};
 use crate::dns_query_stream;
 use crate::error::DaemonError;
 use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
+use crate::state_backups::{BackupKind, LocalBackups};
 
 /// Maximum time for which an API request waits for this node's promotion to complete.
 const PROMOTION_WAIT: Duration = Duration::from_secs(3);
@@ -58,7 +60,9 @@ const PROMOTION_WAIT: Duration = Duration::from_secs(3);
 #[async_trait]
 impl ClusterBackend for Daemon {
     async fn wait_for_promotion(&self) {
-        let Ok(mut phase) = self.member().map(|member| member.manager().phase()) else { return };
+        let Ok(mut phase) = self.member().map(|member| member.manager().phase()) else {
+            return;
+        };
         let settled =
             phase.wait_for(|phase| !matches!(phase, ManagerPhase::Joining { error } if error.is_empty()));
         drop(tokio::time::timeout(PROMOTION_WAIT, settled).await);
@@ -97,7 +101,10 @@ impl AdminBackend for Daemon {
 
     async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError> {
         let node = self.member()?.membership().now().node;
-        let backups = LocalBackups { policy: self.inner.config.backups.clone(), node };
+        let backups = LocalBackups {
+            policy: self.inner.config.backups.clone(),
+            node,
+        };
         Ok(backups.save(BackupKind::Upgrade, store).await?)
     }
 
@@ -124,7 +131,7 @@ impl AdminBackend for Daemon {
 
 #[async_trait]
 impl DockerBackend for Daemon {
-    fn event_history(&self) -> Option<mesh_api_server::backend::EventHistory> {
+    fn event_history(&self) -> Option<EventHistory> {
         Some(self.serving().ok()?.events)
     }
 
@@ -136,22 +143,48 @@ impl DockerBackend for Daemon {
         self.inner.config.data_dir.clone()
     }
 
-    fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
+    fn description(&self) -> NodeDescription {
+        self.inner.config.describer.describe()
+    }
+
+    fn engine(&self) -> Option<Engine> {
+        (self.node_runtime() == NodeRuntime::Docker).then(|| self.inner.engine.clone())
+    }
+
+    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
+        match self.member().ok().and_then(|member| member.attachments()) {
+            Some(attachments) => Ok(attachments.attach(wanted).await?),
+            None => Ok(None),
+        }
+    }
+
+    fn standalone(&self) -> Result<StandaloneContainers, ApiError> {
+        let reason = "standalone containers on this node are managed by its Docker Engine";
+        self.member()?.standalone().ok_or(ApiError::NoEngine { reason })
+    }
+
+    fn map_usage(&self) -> Option<MapUsage> {
+        Some(view::map_usage(&self.dataplane().ok()?.map_usage()))
+    }
+}
+
+impl ContainerBackend for Daemon {
+    fn runtime(&self) -> Result<Arc<dyn Runtime>, ServiceError> {
         Ok(self.member()?.runtime())
     }
 
     fn health(&self) -> watch::Receiver<BTreeMap<TaskId, Health>> {
         // If this node is not in a cluster, it has no tasks, so return a watch receiver that holds an empty map.
-        self.member()
-            .map_or_else(|_| watch::Sender::default().subscribe(), |member| member.agent().outbox.health())
+        self.member().map_or_else(
+            |_| watch::Sender::default().subscribe(),
+            |member| member.agent().outbox.health(),
+        )
     }
 
     fn health_history(&self, task: TaskId) -> HealthHistory {
-        self.member().map(|member| member.agent().outbox.health_history(task)).unwrap_or_default()
-    }
-
-    fn description(&self) -> NodeDescription {
-        self.inner.config.describer.describe()
+        self.member()
+            .map(|member| member.agent().outbox.health_history(task))
+            .unwrap_or_default()
     }
 
     fn images(&self) -> Arc<dyn Images> {
@@ -162,32 +195,12 @@ impl DockerBackend for Daemon {
         FetchedImages::new(&self.inner.state.cluster())
     }
 
-    fn engine(&self) -> Option<Engine> {
-        (self.node_runtime() == NodeRuntime::Docker).then(|| self.inner.engine.clone())
-    }
-
-    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
-        match self.member().ok().and_then(|member| member.attachments()) {
-            Some(attachments) => attachments.attach(wanted).await,
-            None => Ok(None),
-        }
-    }
-
-    fn standalone(&self) -> Result<StandaloneContainers, ApiError> {
-        let reason = "standalone containers on this node are managed by its Docker Engine";
-        self.member()?.standalone().ok_or(ApiError::NoEngine { reason })
-    }
-
     fn volumes(&self) -> Arc<dyn Volumes> {
         self.node_runtime().config(&self.inner.config).volumes()
     }
 
     fn refresh_volumes(&self) {
         self.inner.config.describer.refresh_volumes();
-    }
-
-    fn map_usage(&self) -> Option<MapUsage> {
-        Some(view::map_usage(&self.dataplane().ok()?.map_usage()))
     }
 }
 
@@ -202,91 +215,136 @@ impl ObserveBackend for Daemon {
         Ok(self.serving()?.convergence.wait(known, index, timeout).await)
     }
 
-    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
-        Ok(Daemon::dataplane(self)?)
-    }
-
-    fn traffic(&self) -> Result<Option<TrafficRecorder>, ApiError> {
-        Ok(self.member()?.traffic.clone())
-    }
-
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
-        let (dataplane, mut ipv6) = (self.dataplane()?, self.inner.config.describer.engine().ipv6_addresses);
-        if dataplane.applied_state().is_none_or(|state| state.node.ipv6.is_none()) {
+        let (dataplane, mut ipv6) = (
+            self.dataplane()?,
+            self.inner.config.describer.engine().ipv6_addresses,
+        );
+        if dataplane
+            .applied_state()
+            .is_none_or(|state| state.node.ipv6.is_none())
+        {
             ipv6.clear();
         }
         Ok(view::vips(dataplane.vips(), &ipv6, store(self).as_ref()))
     }
 
-    async fn upstream(&self, frontend: &Frontend) -> Option<Upstream> {
-        let member = self.member().ok()?;
-        match *frontend {
-            Frontend::Gateway { ref service } => member.gateway().upstream(service).await,
-            Frontend::Address { vni, address, port, udp: false, .. } => {
-                member.request_proxy().upstream(vni, address, port).await
-            }
-            _ => None,
-        }
-    }
-
-    async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {
-        let (dataplane, has_restarted) = (self.dataplane()?, self.member()?.has_restarted);
-        let list = move || flows::list(&dataplane, &query, has_restarted);
-        let listed = tokio::task::spawn_blocking(list).await.map_err(|error| dataplane_error(&error))?;
-        listed.map_err(|error| dataplane_error(&error))
-    }
-
-    async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
-        if query.requests {
-            return Ok(requests::follow(&self.dataplane()?, &self.inner.config.run_dir, query));
-        }
-        Ok(flows::follow(&self.dataplane()?, query).await)
-    }
-
-    async fn report(&self, depth: Depth) -> Result<NodeReport, ApiError> {
-        Ok(Daemon::report(self, depth).await?)
-    }
-
-    fn monitor(&self) -> &Monitor {
-        &self.inner.monitor
+    fn monitor(&self) -> Monitor {
+        self.member()
+            .map(|member| member.job_host.monitor())
+            .unwrap_or_default()
     }
 
     async fn paths(&self) -> Result<Vec<PeerPath>, ApiError> {
         let (vxlan, sessions) = (self.dataplane()?.paths(), self.sessions().await?);
         let sessions = sessions.map_err(|error| DaemonError::part("encryption server", &error))?;
-        Ok(paths::describe(self.encryption_stage(), &vxlan.borrow(), &sessions))
+        Ok(paths::describe(
+            self.encryption_stage(),
+            &vxlan.borrow(),
+            &sessions,
+        ))
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
-        let seen = self.dataplane()?.counters().await.map_err(|error| dataplane_error(&error))?;
+        let seen = self
+            .dataplane()?
+            .counters()
+            .await
+            .map_err(|error| dataplane_error(&error))?;
         let names = async { self.dns_server().await.ok()?.stats().await.ok() }.await;
-        let dns = names.iter().flat_map(Stats::by_name).map(|(name, count)| (name.to_owned(), count));
-        Ok(Counters { dns: dns.collect(), ..view::counters(seen) })
-    }
-
-    async fn policy_counts(&self) -> Result<Vec<PolicyCount>, ApiError> {
-        let mut counts = self.dataplane()?.policy_counts().map_err(|error| dataplane_error(&error))?;
-        let routed = proxy_reports::policy_counts(&self.inner.config.run_dir).await;
-        counts.extend(routed.map_err(|error| DaemonError::part("gateway", &error))?);
-        Ok(counts)
+        let dns = names
+            .iter()
+            .flat_map(Stats::by_name)
+            .map(|(name, count)| (name.to_owned(), count));
+        Ok(Counters {
+            dns: dns.collect(),
+            ..view::counters(seen)
+        })
     }
 
     async fn metrics(&self) -> Metrics {
         self.collect_metrics().await
     }
 
-    fn disk_space(&self) -> Option<(u64, u64)> {
-        let disk = nix::sys::statvfs::statvfs(&self.inner.config.data_dir).ok()?;
-        Some((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
-    }
-
     async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError> {
         dns_query_stream::follow(self).await
     }
+}
 
-    async fn explain_dns_query(&self, question: &Question) -> Result<Explanation, ApiError> {
+#[async_trait]
+impl NetworkBackend for Daemon {
+    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ServiceError> {
+        Ok(Daemon::dataplane(self)?)
+    }
+
+    fn traffic(&self) -> Result<Option<TrafficRecorder>, ServiceError> {
+        Ok(self.member()?.traffic.clone())
+    }
+
+    async fn upstream(&self, frontend: &Frontend) -> Option<Upstream> {
+        let member = self.member().ok()?;
+        match *frontend {
+            Frontend::Gateway { ref service } => member.gateway().upstream(service).await,
+            Frontend::Address {
+                vni,
+                address,
+                port,
+                udp: false,
+                ..
+            } => member.request_proxy().upstream(vni, address, port).await,
+            _ => None,
+        }
+    }
+
+    async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ServiceError> {
+        let (dataplane, has_restarted) = (self.dataplane()?, self.member()?.has_restarted);
+        let list = move || flows::list(&dataplane, &query, has_restarted);
+        let listed = tokio::task::spawn_blocking(list)
+            .await
+            .map_err(|error| dataplane_error(&error))?;
+        Ok(listed.map_err(|error| dataplane_error(&error))?)
+    }
+
+    async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ServiceError> {
+        if query.requests {
+            return Ok(requests::follow(
+                &self.dataplane()?,
+                &self.inner.config.run_dir,
+                query,
+            ));
+        }
+        Ok(flows::follow(&self.dataplane()?, query).await)
+    }
+
+    async fn report(&self, depth: Depth) -> Result<NodeReport, ServiceError> {
+        Ok(Daemon::report(self, depth).await?)
+    }
+
+    async fn policy_counts(&self) -> Result<Vec<PolicyCount>, ServiceError> {
+        let mut counts = self
+            .dataplane()?
+            .policy_counts()
+            .map_err(|error| dataplane_error(&error))?;
+        let routed = proxy_reports::policy_counts(&self.inner.config.run_dir).await;
+        counts.extend(routed.map_err(|error| DaemonError::part("gateway", &error))?);
+        Ok(counts)
+    }
+
+    fn disk_space(&self) -> Option<(u64, u64)> {
+        let disk = nix::sys::statvfs::statvfs(&self.inner.config.data_dir).ok()?;
+        Some((
+            disk.blocks_available() * disk.fragment_size(),
+            disk.blocks() * disk.fragment_size(),
+        ))
+    }
+
+    async fn explain_dns_query(&self, question: &Question) -> Result<Explanation, ServiceError> {
         let asked = self.dns_server().await?.explain(question).await;
         asked.map_err(|error| DaemonError::part("DNS server", &error).into())
+    }
+
+    fn faults(&self) -> Vec<String> {
+        self.membership_errors()
     }
 }
 
@@ -295,6 +353,6 @@ fn store(daemon: &Daemon) -> Option<Store> {
     Daemon::manager(daemon).ok().map(|raft| raft.store())
 }
 
-fn dataplane_error(error: &dyn std::error::Error) -> ApiError {
-    DaemonError::part("dataplane", error).into()
+fn dataplane_error(error: &dyn std::error::Error) -> DaemonError {
+    DaemonError::part("dataplane", error)
 }

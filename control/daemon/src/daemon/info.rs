@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mesh_agent::host::node_description::hostname;
 use mesh_agent::session::SessionState;
 use mesh_api_server::backend::{JoinTokens, LocalState, NodeInfo};
-use mesh_core::spec::Role;
 use mesh_identity::{JoinToken, TrustBundle};
+use mesh_model::spec::Role;
 
 use super::{Daemon, Status};
 use crate::active_node::ActiveNode;
@@ -26,16 +26,23 @@ impl Daemon {
                 (LocalState::Locked, None)
             }
         };
-        let state =
-            member.as_deref().and_then(status_error).map_or(state, |error| LocalState::Error { error });
-        let membership = member.as_ref().map(|member| member.membership().now()).or(membership);
+        let state = member
+            .as_deref()
+            .and_then(status_error)
+            .map_or(state, |error| LocalState::Error { error });
+        let membership = member
+            .as_ref()
+            .map(|member| member.membership().now())
+            .or(membership);
         NodeInfo {
             state,
             node: membership.as_ref().map(|membership| membership.node),
             cluster: membership.as_ref().map(|membership| membership.cluster),
             role: member.as_deref().map(effective_role),
             addr: membership.as_ref().map(|membership| membership.advertise_addr),
-            managers: membership.map(|membership| membership.managers).unwrap_or_default(),
+            managers: membership
+                .map(|membership| membership.managers)
+                .unwrap_or_default(),
             hostname: hostname(),
             running_tasks: member.map_or(0, |member| member.agent().state.borrow().running),
         }
@@ -47,7 +54,11 @@ impl Daemon {
         let cluster = store.cluster().ok_or(DaemonError::NoCluster)?;
         let root = TrustBundle::from_pem(&cluster.trust)?.join_token_root();
         let format_token = |secret: &str| -> Result<String, DaemonError> {
-            Ok(JoinToken { root, secret: secret.parse()? }.to_string())
+            Ok(JoinToken {
+                root,
+                secret: secret.parse()?,
+            }
+            .to_string())
         };
         Ok(JoinTokens {
             worker: format_token(cluster.worker_token.expose())?,

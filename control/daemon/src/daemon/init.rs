@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 
 use mesh_api_server::backend::InitRequest;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::ManagerStatus;
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::{Store, Transaction};
-use mesh_core::version::VersionRange;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{CertificateAuthority, CertificateRequest, TokenSecret, TrustBundle, UnlockKey};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::object::ManagerStatus;
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{Availability, NodeSpec, Role};
+use mesh_model::version::VersionRange;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 
@@ -58,14 +58,27 @@ impl NewCluster {
         let entropy = &mut SystemEntropy;
         let (cluster, node) = (ClusterId::new(entropy), NodeId::new(entropy));
         let authority = CertificateAuthority::create(cluster, SystemTime::now())?;
-        let membership =
-            first_membership(node, cluster, addresses, NodeRuntime::select(request.runtime, config));
+        let membership = first_membership(
+            node,
+            cluster,
+            addresses,
+            NodeRuntime::select(request.runtime, config),
+        );
         let (validity, autolock) = (request.spec.certificate_life, request.spec.autolock);
         let unlock = UnlockKey::new(entropy);
         let first = first_transaction(config, request, &membership, &authority, &unlock)?;
         let trust = TrustBundle::single(authority.root().clone());
         let identity = own_identity(&authority, &membership, validity)?;
-        Ok(Self { trust, unlock, autolock, identity, membership, data_path_port, backup: None, first })
+        Ok(Self {
+            trust,
+            unlock,
+            autolock,
+            identity,
+            membership,
+            data_path_port,
+            backup: None,
+            first,
+        })
     }
 }
 
@@ -104,12 +117,19 @@ pub fn first_node(
 ) -> JoinNode {
     JoinNode {
         id: membership.node,
-        spec: NodeSpec { availability, role: Role::Manager, ..NodeSpec::default() },
+        spec: NodeSpec {
+            availability,
+            role: Role::Manager,
+            ..NodeSpec::default()
+        },
         description: config.describer.describe(),
         addr: membership.advertise_addr,
         data_path_addr: membership.data_path_addr,
         source: None,
-        manager: membership.raft_id.map(|raft_id| ManagerStatus { raft_id, addr: membership.manager_addr() }),
+        manager: membership.raft_id.map(|raft_id| ManagerStatus {
+            raft_id,
+            addr: membership.manager_addr(),
+        }),
         issuer: authority.root().digest().0,
     }
 }

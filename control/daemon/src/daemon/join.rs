@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_api_server::backend::JoinRequest;
-use mesh_core::spec::Role;
 use mesh_identity::JoinToken;
+use mesh_model::spec::Role;
 use mesh_process::essential;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -40,18 +40,30 @@ impl Daemon {
     /// rejects the node.
     pub async fn join(&self, request: JoinRequest) -> Result<Vec<String>, DaemonError> {
         let token: JoinToken = request.token.parse()?;
-        let remotes: Vec<String> =
-            request.remotes.iter().map(|text| addresses::remote(text)).collect::<Result<_, _>>()?;
+        let remotes: Vec<String> = request
+            .remotes
+            .iter()
+            .map(|text| addresses::remote(text))
+            .collect::<Result<_, _>>()?;
         if remotes.is_empty() {
             let reason = "specify at least one manager address in the form HOST[:PORT]".to_owned();
-            return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: String::new(), reason });
+            return Err(DaemonError::InvalidField {
+                field: "RemoteAddrs",
+                value: String::new(),
+                reason,
+            });
         }
         if let Ok(member) = self.member() {
-            return self.rejoin(&member, &request, token, remotes).await.map(|()| Vec::new());
+            return self
+                .rejoin(&member, &request, token, remotes)
+                .await
+                .map(|()| Vec::new());
         }
         let join_client = JoinClient {
             describer: self.inner.config.describer.clone(),
-            addresses: self.first_addresses(requested_by_join(&request), &remotes).await?,
+            addresses: self
+                .first_addresses(requested_by_join(&request), &remotes)
+                .await?,
             remotes,
             token,
             listen_error: None,
@@ -64,7 +76,10 @@ impl Daemon {
         // Do this on every joining node, because the node cannot tell from the join token whether it will be a manager.
         let listener = manager_lifecycle::listen(join_client.addresses.listen).await;
         let listen_error = listener.as_ref().err().map(DaemonError::to_string);
-        let join_client = JoinClient { listen_error, ..join_client };
+        let join_client = JoinClient {
+            listen_error,
+            ..join_client
+        };
         let (outcome_tx, mut outcome) = tokio::sync::oneshot::channel();
         let daemon = self.clone();
         let (start_tx, start_rx) = tokio::sync::oneshot::channel();
@@ -84,7 +99,10 @@ impl Daemon {
             // Ignore a send error, which means that the join request has timed out and dropped the receiver.
             let _ = outcome_tx.send(joined);
         });
-        self.set_status(Status::Joining { error: String::new(), attempt });
+        self.set_status(Status::Joining {
+            error: String::new(),
+            attempt,
+        });
         let _ = start_tx.send(());
         loop {
             let limit = *timeout.borrow_and_update();
@@ -105,14 +123,19 @@ impl Daemon {
         listener: Result<TcpListener, DaemonError>,
         restart_timeout: &watch::Sender<Duration>,
     ) -> Result<Vec<String>, DaemonError> {
-        let Inner { config, state, api, .. } = &*self.inner;
+        let Inner {
+            config, state, api, ..
+        } = &*self.inner;
         let needs = Needs {
             runtime: join_client.runtime,
             listen: join_client.addresses.listen,
             is_manager: false,
             data_path_port: None,
         };
-        let Passed { programs, warnings: host_warnings } = preflight::check(config, needs).await?;
+        let Passed {
+            programs,
+            warnings: host_warnings,
+        } = preflight::check(config, needs).await?;
         restart_timeout.send_replace(JOIN_TIMEOUT);
         let daemon = self.clone();
         let admitted = join_client
@@ -122,7 +145,15 @@ impl Daemon {
                 }
             })
             .await;
-        let (Joined { membership, identity, trust, warnings }, manager) = match (admitted, listener) {
+        let (
+            Joined {
+                membership,
+                identity,
+                trust,
+                warnings,
+            },
+            manager,
+        ) = match (admitted, listener) {
             (Ok(admission), _) if admission.membership.role == Role::Worker => {
                 (admission, ManagerStart::None)
             }
@@ -174,5 +205,9 @@ async fn wait_for_manager_join(member: &ActiveNode) {
     let mut phase = member.manager().phase();
     // Wait until the manager has finished joining the Raft group. Also stop waiting if the watch channel closes, which
     // means that the manager's supervisor has stopped.
-    drop(phase.wait_for(|phase| !matches!(phase, ManagerPhase::Joining { .. })).await);
+    drop(
+        phase
+            .wait_for(|phase| !matches!(phase, ManagerPhase::Joining { .. }))
+            .await,
+    );
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use mesh_agent::host::node_description::hostname;
 use mesh_core::command::Refusal;
-use mesh_core::object::CopyState;
-use mesh_core::spec::Role;
 use mesh_identity::LockError;
+use mesh_model::spec::Role;
 use mesh_process::essential;
 use mesh_rpc::proto::Done;
 use mesh_rpc::proto::volumes_client::VolumesClient;
@@ -33,7 +32,11 @@ impl Daemon {
         }
         // Check how leaving would affect the Raft quorum. The check can be slow, so run it before locking the daemon's
         // status.
-        let quorum_impact = if force { QuorumImpact::Unknown } else { self.quorum_impact().await };
+        let quorum_impact = if force {
+            QuorumImpact::Unknown
+        } else {
+            self.quorum_impact().await
+        };
         let member = {
             let mut status = self.status();
             match &*status {
@@ -62,7 +65,9 @@ impl Daemon {
                 }
             }
         };
-        let Some(member) = member else { return self.leave_while_locked().await };
+        let Some(member) = member else {
+            return self.leave_while_locked().await;
+        };
         let daemon = self.clone();
         let done = essential::spawn("leave", async move { daemon.forget(member).await });
         done.await.map_err(|error| DaemonError::part("leave", &error))?
@@ -71,24 +76,35 @@ impl Daemon {
     /// Fails if this node is a worker with the only current copy of a volume that a service mounts. If no manager
     /// responds, every current copy with a stamp counts.
     async fn check_volumes(&self) -> Result<(), DaemonError> {
-        let Some(member) = self.member().ok().filter(|member| !member.is_manager()) else { return Ok(()) };
+        let Some(member) = self.member().ok().filter(|member| !member.is_manager()) else {
+            return Ok(());
+        };
         let channel = member.manager_channel.borrow().clone();
         let ask = async { VolumesClient::new(channel?).list_at_risk(Done {}).await.ok() };
         let volumes = if let Ok(Some(response)) = timeout(MANAGER_TIMEOUT, ask).await {
             response.into_inner().names
         } else {
-            let store = member.membership().now().runtime.config(&self.inner.config).volumes();
+            let store = member
+                .membership()
+                .now()
+                .runtime
+                .config(&self.inner.config)
+                .volumes();
             let mut all = store
                 .list()
                 .await
                 .map_err(|error| DaemonError::part("volume check before leaving", &error))?;
-            all.retain(|volume| volume.stamp.is_some() && volume.copy().state != CopyState::Stale);
+            all.retain(mesh_runtime::volume::Volume::is_kept);
             all.into_iter().map(|volume| volume.spec.name).collect()
         };
         if volumes.is_empty() {
             Ok(())
         } else {
-            Err(Refusal::VolumesAtRisk { node: hostname(), volumes }.into())
+            Err(Refusal::VolumesAtRisk {
+                node: hostname(),
+                volumes,
+            }
+            .into())
         }
     }
 
@@ -102,10 +118,16 @@ impl Daemon {
 
     async fn forget(&self, member: Arc<ActiveNode>) -> Result<(), DaemonError> {
         let Inner { config, state, .. } = &*self.inner;
-        if let Err(error) = member.membership().change(|membership| membership.leaving = true).await {
+        if let Err(error) = member
+            .membership()
+            .change(|membership| membership.leaving = true)
+            .await
+        {
             self.set_status(Status::Active(member));
             return Err(error);
         }
+        // The node no longer serves the calls of its own jobs, which would record that as a failure.
+        member.job_host.close();
         if member.is_manager() {
             member.manager().depart().await;
         }
@@ -123,8 +145,8 @@ fn manager_leave_error(quorum_impact: QuorumImpact) -> DaemonError {
         QuorumImpact::Cluster => DaemonError::LastManager,
         QuorumImpact::Quorum { left, total } => DaemonError::LeaveLosesQuorum { left, total },
         QuorumImpact::KeepsQuorum => DaemonError::LeavesAsManager { warning: "" },
-        QuorumImpact::Unknown => {
-            DaemonError::LeavesAsManager { warning: "Doing so may lose the consensus of your cluster. " }
-        }
+        QuorumImpact::Unknown => DaemonError::LeavesAsManager {
+            warning: "Doing so may lose the consensus of your cluster. ",
+        },
     }
 }

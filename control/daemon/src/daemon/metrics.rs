@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use mesh_agent::helpers::proxy_reports;
 use mesh_api_server::backend::LocalState;
-use mesh_api_server::observe::ObserveBackend;
 use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
-use mesh_core::spec::Role;
 use mesh_dataplane::{Counters, MapUsage};
+use mesh_model::spec::Role;
+use mesh_node_service::NetworkBackend;
 use mesh_process::limits::{self, ReachedLimit};
 use tokio::time::timeout;
 
 use super::Daemon;
-use crate::backups::LocalBackups;
+use crate::state_backups::LocalBackups;
 
 /// Timeout for reading the DNS server's statistics. It keeps a stalled server from making the whole scrape time out.
 const DNS_STATS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,8 +32,11 @@ impl Daemon {
             status: raft.status().borrow().clone(),
             commit_latency: raft.commit_latency(),
         });
-        let policy =
-            self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
+        let policy = self
+            .dataplane()
+            .ok()
+            .and_then(|dataplane| dataplane.policy_counts().ok())
+            .unwrap_or_default();
         let edges = match self.member().ok().and_then(|member| member.traffic.clone()) {
             Some(recorder) => recorder.read(|recording| recording.totals()).await,
             None => Vec::new(),
@@ -55,7 +58,14 @@ impl Daemon {
     /// Returns the tasks that have recently exceeded a DNS limit, or `None` if the DNS server does not respond.
     pub(super) async fn dns_limited_tasks(&self) -> Option<Vec<ReachedLimit>> {
         let tasks = async { self.dns_server().await.ok()?.limited_tasks().await.ok() };
-        Some(timeout(DNS_STATS_TIMEOUT, tasks).await.ok()??.into_iter().map(ReachedLimit::from).collect())
+        Some(
+            timeout(DNS_STATS_TIMEOUT, tasks)
+                .await
+                .ok()??
+                .into_iter()
+                .map(ReachedLimit::from)
+                .collect(),
+        )
     }
 
     async fn dataplane_metrics(&self) -> Option<(Counters, MapUsage)> {
@@ -65,10 +75,16 @@ impl Daemon {
 
     fn node_metrics(&self) -> NodeMetrics {
         let (node, member) = (self.info(), self.member().ok());
-        let tasks = member.as_ref().map(|member| member.agent().outbox.task_counts()).unwrap_or_default();
+        let tasks = member
+            .as_ref()
+            .map(|member| member.agent().outbox.task_counts())
+            .unwrap_or_default();
         let config = &self.inner.config;
         let backups = node.node.filter(|_| node.role == Some(Role::Manager));
-        let backups = backups.map(|node| LocalBackups { policy: config.backups.clone(), node });
+        let backups = backups.map(|node| LocalBackups {
+            policy: config.backups.clone(),
+            node,
+        });
         let proxy = member.as_ref().map(|member| member.request_proxy().health());
         NodeMetrics {
             request_proxy: proxy.and_then(|health| Some((health.is_up?, health.failures))),

@@ -4,8 +4,8 @@
 use std::time::SystemTime;
 
 use mesh_api_server::backend::JoinRequest;
-use mesh_core::spec::Availability;
 use mesh_identity::{JoinToken, UnixSeconds};
+use mesh_model::spec::Availability;
 use tokio::time::timeout;
 
 use super::{Daemon, JOIN_TIMEOUT, changed_addresses, requested_by_join, wait_for_session};
@@ -60,15 +60,25 @@ impl Daemon {
             tracing::info!("rejoined the cluster with a new certificate");
         } else if managers.is_empty() {
             let reason = "the name cannot be resolved; specify a manager's address".to_owned();
-            return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: remotes.join(","), reason });
+            return Err(DaemonError::InvalidField {
+                field: "RemoteAddrs",
+                value: remotes.join(","),
+                reason,
+            });
         }
-        member.membership().change(|membership| membership.set_addresses(addresses)).await?;
+        member
+            .membership()
+            .change(|membership| membership.set_addresses(addresses))
+            .await?;
         member.managers().add(&managers);
         wait_for_session(member, JOIN_TIMEOUT).await;
         if is_expired || member.session().borrow().is_open() {
             // The session has replaced the list of managers with the addresses that they advertise.
             let through = JoinAddresses::new(&remotes, &member.managers().now());
-            member.membership().change(|it| it.joined_through.remotes = through.remotes).await
+            member
+                .membership()
+                .change(|it| it.joined_through.remotes = through.remotes)
+                .await
         } else {
             Err(DaemonError::RejoinTimeout)
         }
@@ -77,10 +87,15 @@ impl Daemon {
     /// Rejects settings that cannot be changed by rejoining. Fails if `request` specifies an availability other than
     /// `Active`, or a runtime other than the node's current `runtime`.
     fn check_unchanged(&self, request: &JoinRequest, runtime: NodeRuntime) -> Result<(), DaemonError> {
-        let wanted =
-            request.runtime.map_or(runtime, |choice| NodeRuntime::preferred(choice, &self.inner.config));
+        let wanted = request.runtime.map_or(runtime, |choice| {
+            NodeRuntime::preferred(choice, &self.inner.config)
+        });
         let (field, value, hint) = if wanted != runtime {
-            ("Runtime", wanted.as_str(), "drain the node and restart meshd with --runtime")
+            (
+                "Runtime",
+                wanted.as_str(),
+                "drain the node and restart meshd with --runtime",
+            )
         } else if request.availability != Availability::Active {
             (
                 "Availability",
@@ -91,6 +106,10 @@ impl Daemon {
             return Ok(());
         };
         let reason = format!("a node that rejoins its cluster keeps this setting; {hint}");
-        Err(DaemonError::InvalidField { field, value: value.to_owned(), reason })
+        Err(DaemonError::InvalidField {
+            field,
+            value: value.to_owned(),
+            reason,
+        })
     }
 }

@@ -8,10 +8,10 @@ use futures_util::stream::FuturesUnordered;
 use mesh_agent::host::node_description::hostname;
 use mesh_api_server::backend::RestoreRequest;
 use mesh_core::command::restore_cluster;
-use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_identity::{ReloadableTls, TrustBundle};
 use mesh_manager::rpc_services::certificates::authority;
+use mesh_model::id::NodeId;
 use mesh_rpc::client;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
@@ -35,19 +35,30 @@ impl Daemon {
     /// or a component cannot start. A failed restore leaves the node's cluster membership unchanged.
     pub async fn restore(&self, request: RestoreRequest) -> Result<NodeId, DaemonError> {
         let daemon = self.clone();
-        self.start_cluster(async move { daemon.restored_cluster(request).await }).await
+        self.start_cluster(async move { daemon.restored_cluster(request).await })
+            .await
     }
 
     async fn restored_cluster(&self, request: RestoreRequest) -> Result<NewCluster, DaemonError> {
-        let requested =
-            RequestedAddresses::new([&request.listen_addr, &request.advertise_addr, &request.data_path_addr]);
+        let requested = RequestedAddresses::new([
+            &request.listen_addr,
+            &request.advertise_addr,
+            &request.data_path_addr,
+        ]);
         let addresses = self.first_addresses(requested, &[]).await?;
         let backup = request.backup;
         let cluster = Arc::clone(backup.cluster().ok_or(DaemonError::NoCluster)?);
-        let node = request.replaced_node.unwrap_or_else(|| NodeId::new(&mut SystemEntropy));
+        let node = request
+            .replaced_node
+            .unwrap_or_else(|| NodeId::new(&mut SystemEntropy));
         let runtime = NodeRuntime::select(request.runtime, &self.inner.config);
         if request.replaced_node.is_none() {
-            let volumes = runtime.config(&self.inner.config).volumes().list().await.unwrap_or_default();
+            let volumes = runtime
+                .config(&self.inner.config)
+                .volumes()
+                .list()
+                .await
+                .unwrap_or_default();
             let names: Vec<_> = volumes.into_iter().map(|volume| volume.spec.name).collect();
             check_volumes_are_not_orphaned(&backup, &names, &request.removed_nodes)?;
         }
@@ -88,8 +99,14 @@ fn check_volumes_are_not_orphaned(
 ) -> Result<(), DaemonError> {
     let hostname = hostname();
     let is_own = |node| !removed.contains(&node) && backup.hostname(node) == hostname;
-    match volumes.iter().find(|name| backup.volume_sets_named(name).any(|set| is_own(set.node))) {
-        Some(volume) => Err(DaemonError::VolumeOfOldNode { volume: volume.clone(), hostname }),
+    match volumes
+        .iter()
+        .find(|name| backup.volume_sets_named(name).any(|set| is_own(set.node)))
+    {
+        Some(volume) => Err(DaemonError::VolumeOfOldNode {
+            volume: volume.clone(),
+            hostname,
+        }),
         None => Ok(()),
     }
 }
@@ -100,7 +117,9 @@ async fn check_managers_are_gone(backup: &Store, tls: &ReloadableTls) -> Result<
     let tls = Arc::new(tls.client_config()?);
     let mut attempts = FuturesUnordered::new();
     for node in backup.nodes() {
-        let Some(addr) = node.manager.as_ref().map(|manager| manager.addr) else { continue };
+        let Some(addr) = node.manager.as_ref().map(|manager| manager.addr) else {
+            continue;
+        };
         let connect = client::connect(addr.to_string(), Arc::clone(&tls));
         attempts.push(async move { (addr, timeout(CONNECT_TIMEOUT, connect).await) });
     }

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use mesh_core::command::{InitCluster, JoinNode, UpdateCluster, init_cluster, update_cluster};
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::NodeDescription;
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{ClusterSpec, NodeSpec, Role};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
 use mesh_identity::{CertificateAuthority, CertificateRequest, NODE_CERTIFICATE_VALIDITY};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::object::NodeDescription;
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{ClusterSpec, NodeSpec, Role};
+use mesh_model::time::Timestamp;
 use mesh_raft::RaftConfig;
 use mesh_raft::disk::Encryption;
 
@@ -24,8 +24,14 @@ fn identity(role: Role) -> NodeIdentity {
     let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
     let csr = CertificateRequest::create().unwrap();
     let subject = (node, role, cluster);
-    let certificate =
-        authority.issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY).unwrap();
+    let certificate = authority
+        .issue(
+            &csr.request_pem,
+            subject,
+            SystemTime::now(),
+            NODE_CERTIFICATE_VALIDITY,
+        )
+        .unwrap();
     NodeIdentity::new(&certificate, &csr.key_pem).unwrap()
 }
 
@@ -82,9 +88,15 @@ fn locked_keys_open_only_with_current_unlock_key() {
     let keys = Keys::for_first_manager(files(dir.path()), identity.clone(), unlock.clone(), true).unwrap();
     let stored = locked(dir.path());
     let wrong = stored.unlock(&unlock_key()).map(drop).unwrap_err();
-    assert!(matches!(wrong, IdentityError::Lock(LockError::WrongKey)), "{wrong}");
+    assert!(
+        matches!(wrong, IdentityError::Lock(LockError::WrongKey)),
+        "{wrong}"
+    );
     assert!(same(&stored.unlock(&unlock).unwrap(), &keys));
-    let secrets = ["PRIVATE KEY", &identity.to_pem()[identity.to_pem().len() - 80..][..40]];
+    let secrets = [
+        "PRIVATE KEY",
+        &identity.to_pem()[identity.to_pem().len() - 80..][..40],
+    ];
     assert_eq!(find_plaintext(dir.path(), &secrets), None);
 
     assert!(
@@ -105,7 +117,11 @@ fn node_certificate_is_persisted_when_node_is_promoted_or_demoted() {
     keys.renew(manager.clone()).unwrap();
     assert_eq!(open(dir.path()).identity().to_pem(), manager.to_pem());
     let raft = keys.open_state_keys().unwrap();
-    assert_eq!(keys.open_state_keys().unwrap(), raft, "the data keys must be created only once");
+    assert_eq!(
+        keys.open_state_keys().unwrap(),
+        raft,
+        "the data keys must be created only once"
+    );
     assert!(same(&open(dir.path()), &keys));
 
     let renewed = identity(Role::Manager);
@@ -115,20 +131,35 @@ fn node_certificate_is_persisted_when_node_is_promoted_or_demoted() {
     keys.forget_state_keys().unwrap();
     let worker = open(dir.path());
     assert_eq!(worker.identity().to_pem(), renewed.to_pem());
-    assert!(worker.open_state_keys().unwrap() != raft, "deleted data keys must not be reused");
+    assert!(
+        worker.open_state_keys().unwrap() != raft,
+        "deleted data keys must not be reused"
+    );
 }
 
 fn first_manager(dir: &Path, unlock: &UnlockKey) -> (Keys, RaftConfig) {
     let keys = Keys::for_first_manager(files(dir), identity(Role::Manager), unlock.clone(), false).unwrap();
     let encryption = Encryption::Encrypted(keys.open_state_keys().unwrap());
-    (keys, RaftConfig { encryption, ..RaftConfig::new(dir.join("state.redb"), 1, 1) })
+    (
+        keys,
+        RaftConfig {
+            encryption,
+            ..RaftConfig::new(dir.join("state.redb"), 1, 1)
+        },
+    )
 }
 
 fn first(unlock: &UnlockKey) -> mesh_core::store::Transaction {
     let node = JoinNode {
         id: NodeId::from_bits(1),
-        spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
-        description: NodeDescription { hostname: "m1".into(), ..NodeDescription::default() },
+        spec: NodeSpec {
+            role: Role::Manager,
+            ..NodeSpec::default()
+        },
+        description: NodeDescription {
+            hostname: "m1".into(),
+            ..NodeDescription::default()
+        },
         addr: [192, 0, 2, 11].into(),
         data_path_addr: [192, 0, 2, 11].into(),
         source: None,
@@ -154,11 +185,16 @@ async fn change(raft: &Raft, unlock: Option<&UnlockKey>, autolock: bool) -> Arc<
     let cluster = store.cluster().unwrap();
     let request = UpdateCluster {
         version: cluster.meta.version,
-        spec: Some(ClusterSpec { autolock, ..cluster.spec.clone() }),
+        spec: Some(ClusterSpec {
+            autolock,
+            ..cluster.spec.clone()
+        }),
         unlock_key: unlock.map(|key| SecretString::new(key.to_string())),
         ..UpdateCluster::default()
     };
-    raft.propose(update_cluster(&store, request, Timestamp::default()).unwrap()).await.unwrap();
+    raft.propose(update_cluster(&store, request, Timestamp::default()).unwrap())
+        .await
+        .unwrap();
     raft.store().cluster().unwrap().clone()
 }
 
@@ -173,20 +209,33 @@ async fn unlock_key_rotation_replaces_data_key() {
     let cluster = change(&raft, None, true).await;
     keys.reconcile(&cluster, &raft).await.unwrap();
     assert!(locked(dir.path()).unlock(&old).is_ok());
-    assert_eq!(keys.open_state_keys().unwrap(), before, "enabling autolock must not rotate the data key");
+    assert_eq!(
+        keys.open_state_keys().unwrap(),
+        before,
+        "enabling autolock must not rotate the data key"
+    );
 
     let cluster = change(&raft, Some(&new), true).await;
     keys.reconcile(&cluster, &raft).await.unwrap();
     assert!(locked(dir.path()).unlock(&old).is_err());
     let opened = locked(dir.path()).unlock(&new).unwrap();
-    assert!(same(&opened, &keys) && keys.rotating().is_none(), "the old data key must be retired");
+    assert!(
+        same(&opened, &keys) && keys.rotating().is_none(),
+        "the old data key must be retired"
+    );
     raft.shutdown().await;
-    assert!(Raft::open(config.clone()).await.is_err(), "the old data key must not decrypt the Raft state");
+    assert!(
+        Raft::open(config.clone()).await.is_err(),
+        "the old data key must not decrypt the Raft state"
+    );
     let encryption = Encryption::Encrypted(opened.open_state_keys().unwrap());
     let raft = Raft::open(RaftConfig { encryption, ..config }).await.unwrap();
     assert_eq!(raft.store().cluster().unwrap().worker_token.expose(), TOKEN);
     raft.shutdown().await;
-    assert_eq!(find_plaintext(dir.path(), &[TOKEN, "PRIVATE KEY", &new.to_string()]), None);
+    assert_eq!(
+        find_plaintext(dir.path(), &[TOKEN, "PRIVATE KEY", &new.to_string()]),
+        None
+    );
 }
 
 #[tokio::test]
@@ -202,13 +251,22 @@ async fn interrupted_data_key_rotation_resumes_after_restart() {
     raft.shutdown().await;
     let keys = open(dir.path());
     let encryption = Encryption::Encrypted(keys.open_state_keys().unwrap());
-    let raft = Raft::open(RaftConfig { encryption, ..config.clone() }).await.unwrap();
+    let raft = Raft::open(RaftConfig {
+        encryption,
+        ..config.clone()
+    })
+    .await
+    .unwrap();
     assert!(keys.rotating().is_some());
     keys.reconcile(&cluster, &raft).await.unwrap();
     raft.shutdown().await;
     assert!(keys.rotating().is_none());
     let encryption = Encryption::Encrypted(open(dir.path()).open_state_keys().unwrap());
-    Raft::open(RaftConfig { encryption, ..config }).await.unwrap().shutdown().await;
+    Raft::open(RaftConfig { encryption, ..config })
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
 }
 
 #[tokio::test]
@@ -246,6 +304,16 @@ async fn overlay_keys_survive_renewal_and_autolock() {
     keys.renew(identity(Role::Manager)).unwrap();
     keys.open_state_keys().unwrap();
     keys.relock(&unlock, true).unwrap();
-    assert!(files(dir.path()).load_node().is_err(), "no unencrypted copy may remain");
-    assert_eq!(locked(dir.path()).unlock(&unlock).unwrap().identity().overlay_keys(), b"new");
+    assert!(
+        files(dir.path()).load_node().is_err(),
+        "no unencrypted copy may remain"
+    );
+    assert_eq!(
+        locked(dir.path())
+            .unlock(&unlock)
+            .unwrap()
+            .identity()
+            .overlay_keys(),
+        b"new"
+    );
 }

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use mesh_core::command::force_new_cluster;
-use mesh_core::object::ManagerStatus;
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_manager::transport::LocalManager;
+use mesh_model::object::ManagerStatus;
+use mesh_model::spec::Role;
 use mesh_raft::{ForcedCluster, Raft, RaftRole, TransactError};
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
@@ -65,11 +65,15 @@ impl ManagerSupervisor {
         let (membership, own) = self.own()?;
         let listener = listen(membership.listen_addr).await?;
         let (config, transport) = self.node.raft_config(own)?;
-        let (raft, forced) =
-            Raft::force_new_cluster(config).await.map_err(|error| DaemonError::part("raft", &error))?;
+        let (raft, forced) = Raft::force_new_cluster(config)
+            .await
+            .map_err(|error| DaemonError::part("raft", &error))?;
         // Persist the `forcing` flag, so that the daemon resumes `--force-new-cluster` after a restart. The operation
         // cannot be abandoned now, because the other Raft members have already been removed permanently.
-        self.node.membership_file.change(|membership| membership.forcing = true).await?;
+        self.node
+            .membership_file
+            .change(|membership| membership.forcing = true)
+            .await?;
         if let Err(error) = commit_sole_manager(&raft, &membership, own).await {
             raft.shutdown().await;
             return Err(error);
@@ -112,7 +116,10 @@ async fn commit_sole_manager(
     // Wait for this manager to become the leader. Ignore a timeout, because the transaction below then fails with a
     // clearer error.
     drop(timeout(ELECTION_TIMEOUT, leads).await);
-    let status = ManagerStatus { raft_id: own.raft_id, addr: own.addr };
+    let status = ManagerStatus {
+        raft_id: own.raft_id,
+        addr: own.addr,
+    };
     let decide = |store: &Store| force_new_cluster(store, membership.node, &status, now()).map(Some);
     raft.transact(decide).await.map_err(|error| match error {
         TransactError::Refused(refusal) => refusal.into(),

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mesh_core::object::NodeState;
-use mesh_core::spec::Role;
+use mesh_model::object::NodeState;
+use mesh_model::spec::Role;
 use mesh_raft::{Raft, RaftRole, TransferError};
 use tokio::time::timeout;
 
@@ -52,7 +52,9 @@ impl QuorumImpact {
 impl ManagerLifecycle {
     /// Returns the effect on the cluster if this manager leaves.
     pub async fn quorum_impact(&self) -> QuorumImpact {
-        let Some(ActiveManager { raft, .. }) = self.serving() else { return QuorumImpact::Unknown };
+        let Some(ActiveManager { raft, .. }) = self.serving() else {
+            return QuorumImpact::Unknown;
+        };
         let (reachable, total) = count_managers(&raft).await;
         QuorumImpact::of(reachable, total)
     }
@@ -60,11 +62,16 @@ impl ManagerLifecycle {
     /// Asks the leader to remove this manager from the Raft group and waits for the removal. A failure or timeout is
     /// only logged; the other managers then see this manager as unreachable.
     pub async fn depart(&self) {
-        let Some(ActiveManager { raft, .. }) = self.serving() else { return };
+        let Some(ActiveManager { raft, .. }) = self.serving() else {
+            return;
+        };
         match timeout(DEPARTURE_TIMEOUT, self.leave_raft_group(&raft)).await {
             Ok(Ok(())) => tracing::info!("this manager left the Raft group"),
             Ok(Err(error)) => {
-                tracing::warn!(error, "failed to notify the other managers that this manager is leaving");
+                tracing::warn!(
+                    error,
+                    "failed to notify the other managers that this manager is leaving"
+                );
             }
             Err(_) => {
                 tracing::warn!("timed out while notifying the other managers that this manager is leaving");
@@ -108,8 +115,12 @@ async fn count_managers(raft: &Raft) -> (usize, usize) {
     }
     let voters = raft.members().borrow().voters();
     let store = raft.store();
-    let managers = store.nodes().filter(|node| node.manager.is_some() && node.spec.role == Role::Manager);
-    let ready = managers.filter(|node| node.status.state == NodeState::Ready).count();
+    let managers = store
+        .nodes()
+        .filter(|node| node.manager.is_some() && node.spec.role == Role::Manager);
+    let ready = managers
+        .filter(|node| node.status.state == NodeState::Ready)
+        .count();
     (ready, voters.len())
 }
 
@@ -129,7 +140,11 @@ mod tests {
             (4, 5, QuorumImpact::KeepsQuorum),
             (3, 5, QuorumImpact::Quorum { left: 2, total: 5 }),
         ] {
-            assert_eq!(QuorumImpact::of(reachable, total), quorum_impact, "{reachable} of {total}");
+            assert_eq!(
+                QuorumImpact::of(reachable, total),
+                quorum_impact,
+                "{reachable} of {total}"
+            );
         }
     }
 }

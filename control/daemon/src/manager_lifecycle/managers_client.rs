@@ -89,7 +89,10 @@ impl PeerView {
         };
         let voters = members.iter().filter(|member| member.votes).count();
         let others_are_majority = !own.votes || voters >= MIN_FAULT_TOLERANT_VOTERS;
-        Self::Member { acknowledged: own.acknowledged, others_are_majority }
+        Self::Member {
+            acknowledged: own.acknowledged,
+            others_are_majority,
+        }
     }
 
     /// Returns whether the other voters form a quorum without this manager. `voters` is the number of voters in the
@@ -97,7 +100,9 @@ impl PeerView {
     pub fn others_are_majority(self, voters: usize) -> bool {
         match self {
             Self::Unlisted => true,
-            Self::Member { others_are_majority, .. } => others_are_majority,
+            Self::Member {
+                others_are_majority, ..
+            } => others_are_majority,
             Self::None | Self::Refused => voters >= MIN_FAULT_TOLERANT_VOTERS,
         }
     }
@@ -123,9 +128,16 @@ impl ManagersClient {
             })
             .await?
             .members;
-        let voters = members.iter().filter(|member| member.votes).map(|member| member.raft_id).collect();
+        let voters = members
+            .iter()
+            .filter(|member| member.votes)
+            .map(|member| member.raft_id)
+            .collect();
         let addr = |text: &str| text.parse().ok();
-        let addrs = members.iter().filter_map(|member| Some((member.raft_id, addr(&member.addr)?))).collect();
+        let addrs = members
+            .iter()
+            .filter_map(|member| Some((member.raft_id, addr(&member.addr)?)))
+            .collect();
         Ok(Group { voters, addrs })
     }
 
@@ -136,7 +148,10 @@ impl ManagersClient {
     /// Fails if the ID belonged to a former member, or if the request is denied or times out. Also fails if no other
     /// manager can serve the request, or if the leader cannot connect to this node.
     pub async fn enter(&self, raft_id: u64, is_leader: bool) -> Result<(), CallError> {
-        let request = EnterRequest { raft_id, addr: self.own.to_string() };
+        let request = EnterRequest {
+            raft_id,
+            addr: self.own.to_string(),
+        };
         let enter = |mut client: ManagersRpc<Channel>| {
             let request = request.clone();
             async move { client.enter(request).await }
@@ -151,7 +166,9 @@ impl ManagersClient {
         let depart = |mut client: ManagersRpc<Channel>| async move {
             client.depart(DepartRequest { force: false }).await
         };
-        self.call_any(self.others(), DEPART_TIMEOUT, depart).await.map(drop)
+        self.call_any(self.others(), DEPART_TIMEOUT, depart)
+            .await
+            .map(drop)
     }
 
     /// Asks all other managers concurrently, with short timeouts, whether `raft_id` is a member of the Raft group.
@@ -159,10 +176,13 @@ impl ManagersClient {
     /// Returns `Refused` if any manager denies the request. Otherwise, `raft_id` counts as a member if any of the
     /// returned member lists includes it.
     pub async fn peer_view(&self, raft_id: u64) -> PeerView {
-        let Ok(tls) = self.tls.client_config().map(Arc::new) else { return PeerView::None };
+        let Ok(tls) = self.tls.client_config().map(Arc::new) else {
+            return PeerView::None;
+        };
         let others = self.others().into_iter();
-        let mut queries =
-            others.map(|manager| query_members(manager, Arc::clone(&tls))).collect::<FuturesUnordered<_>>();
+        let mut queries = others
+            .map(|manager| query_members(manager, Arc::clone(&tls)))
+            .collect::<FuturesUnordered<_>>();
         let mut peer_view = PeerView::None;
         while let Some(result) = queries.next().await {
             match result {
@@ -180,7 +200,12 @@ impl ManagersClient {
     }
 
     fn others(&self) -> Vec<SocketAddr> {
-        self.managers.borrow().iter().copied().filter(|manager| *manager != self.own).collect()
+        self.managers
+            .borrow()
+            .iter()
+            .copied()
+            .filter(|manager| *manager != self.own)
+            .collect()
     }
 
     /// Sends the RPC `call` to each of `managers` until one call succeeds. Stops early on an error that every manager
@@ -194,13 +219,20 @@ impl ManagersClient {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let tls = self.tls.client_config().map_err(|error| failed(error.to_string()))?;
+        let tls = self
+            .tls
+            .client_config()
+            .map_err(|error| failed(error.to_string()))?;
         if managers.is_empty() {
             return Err(failed("no other manager is known".to_owned()));
         }
         // These gRPC status codes mean that the request itself was rejected, so do not try another manager.
-        let is_final =
-            |code| matches!(code, Code::AlreadyExists | Code::PermissionDenied | Code::FailedPrecondition);
+        let is_final = |code| {
+            matches!(
+                code,
+                Code::AlreadyExists | Code::PermissionDenied | Code::FailedPrecondition
+            )
+        };
         let call = |channel| call(ManagersRpc::new(channel));
         let outcome = client::call_any(&managers, &Arc::new(tls), call_timeout, is_final, call).await;
         outcome.map_err(|status| {
@@ -220,11 +252,21 @@ async fn query_members(
     tls: Arc<ClientConfig>,
 ) -> Option<Result<tonic::Response<MembersResponse>, Status>> {
     // Test the connection with a short timeout, so that an unreachable manager does not delay startup.
-    drop(timeout(STARTUP_QUERY_TIMEOUT, TcpStream::connect(manager)).await.ok()?.ok()?);
+    drop(
+        timeout(STARTUP_QUERY_TIMEOUT, TcpStream::connect(manager))
+            .await
+            .ok()?
+            .ok()?,
+    );
     let channel = client::connect(manager.to_string(), tls).await.ok()?;
     // Request the Raft member list. The response can be slow, because a follower forwards the request to the leader.
     // Use a short timeout, so that a slow response does not delay startup.
-    timeout(STARTUP_QUERY_TIMEOUT, ManagersRpc::new(channel).members(MembersRequest {})).await.ok()
+    timeout(
+        STARTUP_QUERY_TIMEOUT,
+        ManagersRpc::new(channel).members(MembersRequest {}),
+    )
+    .await
+    .ok()
 }
 
 fn failed(message: String) -> CallError {
@@ -237,22 +279,37 @@ mod tests {
 
     #[test]
     fn member_list_shows_whether_other_managers_form_a_quorum() {
-        let member = |raft_id, votes| Member { raft_id, votes, acknowledged: raft_id, ..Member::default() };
-        let group = |voters: u64| (1..=voters).map(|raft_id| member(raft_id, true)).collect::<Vec<_>>();
+        let member = |raft_id, votes| Member {
+            raft_id,
+            votes,
+            acknowledged: raft_id,
+            ..Member::default()
+        };
+        let group = |voters: u64| {
+            (1..=voters)
+                .map(|raft_id| member(raft_id, true))
+                .collect::<Vec<_>>()
+        };
         let has_quorum_without =
             |members: &[Member], raft_id| PeerView::of(members, raft_id).others_are_majority(1);
         assert!(
             has_quorum_without(&group(3), 3) && !has_quorum_without(&group(2), 2),
             "the leader's member list must override the local voter count"
         );
-        assert!(has_quorum_without(&group(1), 2), "an unlisted manager is not needed for a quorum");
+        assert!(
+            has_quorum_without(&group(1), 2),
+            "an unlisted manager is not needed for a quorum"
+        );
         assert!(
             has_quorum_without(&[group(1), vec![member(2, false)]].concat(), 2),
             "a learner is not needed for a quorum"
         );
         assert_eq!(
             PeerView::of(&group(3), 3),
-            PeerView::Member { acknowledged: 3, others_are_majority: true }
+            PeerView::Member {
+                acknowledged: 3,
+                others_are_majority: true
+            }
         );
         assert!(PeerView::None.others_are_majority(3) && !PeerView::None.others_are_majority(2));
     }

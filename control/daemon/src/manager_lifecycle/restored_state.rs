@@ -54,13 +54,19 @@ impl PersistedRaftState {
     /// needed because the state may be a restored backup. Such a backup does not list the managers that joined after it
     /// was made.
     pub fn startup_action(self, peer_view: PeerView, listened_for_peers: bool) -> StartupAction {
-        let Self { is_copy, last, voters } = self;
+        let Self {
+            is_copy,
+            last,
+            voters,
+        } = self;
         match peer_view {
             PeerView::Member { acknowledged, .. } if last < acknowledged => StartupAction::JoinAsNewMember {
                 reason: Alarm::LostEntries { acknowledged, last }.to_string(),
             },
             _ if !is_copy => StartupAction::Resume,
-            PeerView::Member { acknowledged: 1.., .. } if voters > 1 => StartupAction::Resume,
+            PeerView::Member {
+                acknowledged: 1.., ..
+            } if voters > 1 => StartupAction::Resume,
             // Discard the Raft state and rejoin the cluster. The state file is a copy, such as a restored backup, and
             // may be outdated. The leader cannot verify the copy, for one of these reasons:
             //
@@ -80,7 +86,9 @@ impl PersistedRaftState {
 /// Returns whether the state file is a copy. It is a copy if its creation time differs from the time that
 /// `record_creation_time` saved. Returns `false` if either time is unavailable.
 pub(super) fn is_copy(state: &Path) -> bool {
-    let recorded = fs::read_to_string(record_path(state)).ok().and_then(|text| text.trim().parse().ok());
+    let recorded = fs::read_to_string(record_path(state))
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
     recorded
         .zip(creation_time(state))
         .is_some_and(|(recorded, creation_time): (u128, u128)| recorded != creation_time)
@@ -104,12 +112,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state.redb");
         fs::write(&state, "one").unwrap();
-        assert!(!is_copy(&state), "a file without a recorded creation time is not a copy");
+        assert!(
+            !is_copy(&state),
+            "a file without a recorded creation time is not a copy"
+        );
         record_creation_time(&state).unwrap();
         fs::write(&state, "two").unwrap();
-        assert!(!is_copy(&state), "rewriting the file in place does not make it a copy");
+        assert!(
+            !is_copy(&state),
+            "rewriting the file in place does not make it a copy"
+        );
         let copy = dir.path().join("copy");
-        let copied = std::process::Command::new("cp").arg("-a").args([&state, &copy]).status().unwrap();
+        let copied = std::process::Command::new("cp")
+            .arg("-a")
+            .args([&state, &copy])
+            .status()
+            .unwrap();
         assert!(copied.success());
         fs::rename(&copy, &state).unwrap();
         assert!(is_copy(&state));
@@ -120,11 +138,24 @@ mod tests {
     #[test]
     fn restored_raft_state_is_not_used_until_leader_confirms_it() {
         let is_rejoin = |verdict| matches!(verdict, StartupAction::JoinAsNewMember { .. });
-        let member = |acknowledged| PeerView::Member { acknowledged, others_are_majority: true };
-        let state = |is_copy, voters| PersistedRaftState { is_copy, last: 7, voters };
+        let member = |acknowledged| PeerView::Member {
+            acknowledged,
+            others_are_majority: true,
+        };
+        let state = |is_copy, voters| PersistedRaftState {
+            is_copy,
+            last: 7,
+            voters,
+        };
         // If the state file was not restored from a backup, the manager must resume from that file. The only exception
         // is when the manager has acknowledged log entries that are missing from the file.
-        for peer_view in [PeerView::None, PeerView::Refused, PeerView::Unlisted, member(0), member(7)] {
+        for peer_view in [
+            PeerView::None,
+            PeerView::Refused,
+            PeerView::Unlisted,
+            member(0),
+            member(7),
+        ] {
             assert_eq!(
                 state(false, 3).startup_action(peer_view, false),
                 StartupAction::Resume,
@@ -135,20 +166,39 @@ mod tests {
         // A manager that was restored from a backup must wait while there is no leader. Otherwise, two managers with
         // stale backups could form a majority in a cluster of three and elect a leader.
         for voters in [2, 3] {
-            assert_eq!(state(true, voters).startup_action(PeerView::None, true), StartupAction::Wait);
+            assert_eq!(
+                state(true, voters).startup_action(PeerView::None, true),
+                StartupAction::Wait
+            );
         }
-        assert_eq!(state(true, 3).startup_action(member(7), false), StartupAction::Resume);
+        assert_eq!(
+            state(true, 3).startup_action(member(7), false),
+            StartupAction::Resume
+        );
         for peer_view in [member(0), PeerView::Unlisted] {
-            assert!(is_rejoin(state(true, 3).startup_action(peer_view, false)), "{peer_view:?}");
+            assert!(
+                is_rejoin(state(true, 3).startup_action(peer_view, false)),
+                "{peer_view:?}"
+            );
         }
     }
 
     #[test]
     fn sole_manager_restored_from_backup_resumes_only_if_no_other_manager_appears() {
-        let copy = PersistedRaftState { is_copy: true, last: 7, voters: 1 };
-        let member = PeerView::Member { acknowledged: 7, others_are_majority: true };
+        let copy = PersistedRaftState {
+            is_copy: true,
+            last: 7,
+            voters: 1,
+        };
+        let member = PeerView::Member {
+            acknowledged: 7,
+            others_are_majority: true,
+        };
         assert!(
-            matches!(copy.startup_action(member, false), StartupAction::JoinAsNewMember { .. }),
+            matches!(
+                copy.startup_action(member, false),
+                StartupAction::JoinAsNewMember { .. }
+            ),
             "a copy that predates the other managers must be discarded"
         );
         assert_eq!(copy.startup_action(PeerView::None, false), StartupAction::Listen);

@@ -5,10 +5,10 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use mesh_core::id::Entropy;
-use mesh_core::port::Protocol;
 use mesh_identity::files::{FileError, create_private_dir};
 use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_model::id::Entropy;
+use mesh_model::port::Protocol;
 use mesh_raft::RaftConfig;
 use mesh_raft::disk::Encryption;
 use mesh_rpc::entropy::SystemEntropy;
@@ -35,7 +35,10 @@ pub fn raft_config(
     own: LocalManager,
 ) -> Result<(RaftConfig, PeerTransport), DaemonError> {
     let dir = state.raft();
-    create_private_dir(&dir).map_err(|source| FileError::Access { path: dir.clone(), source })?;
+    create_private_dir(&dir).map_err(|source| FileError::Access {
+        path: dir.clone(),
+        source,
+    })?;
     let seed = SystemEntropy.below(u64::MAX);
     let transport = PeerTransport::default();
     let config = RaftConfig {
@@ -63,7 +66,11 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener, DaemonError> {
     // Only root processes need this check, because the kernel never lets different users share a port.
     let is_root_listener = |it: &Listener| (it.port, it.protocol, it.uid) == (addr.port(), Protocol::Tcp, 0);
     let would_share = holder.is_some() && !is_own && listeners().iter().any(is_root_listener);
-    let opened = if would_share { Err(io::ErrorKind::AddrInUse.into()) } else { open(addr) };
+    let opened = if would_share {
+        Err(io::ErrorKind::AddrInUse.into())
+    } else {
+        open(addr)
+    };
     opened.map_err(|source| {
         let addr = addr.to_string();
         match holder {
@@ -93,7 +100,11 @@ fn open(addr: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     if addr.is_ipv6() {
         setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
     }
@@ -114,11 +125,27 @@ mod tests {
     async fn port_conflict_error_includes_process_name_and_suggested_fix() {
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let refused = listen(other.local_addr().unwrap()).await.unwrap_err().to_string();
-        let process = format!("(process {}): stop that process, or choose another port", std::process::id());
-        assert!(refused.contains(&process) && refused.lines().count() == 1, "{refused}");
-        let holder = PortHolder::Process { name: "dockerd".to_owned(), pid: 812 };
-        let refused = DaemonError::PortTaken { addr: "0.0.0.0:2377".to_owned(), holder }.to_string();
-        assert!(refused.starts_with("0.0.0.0:2377 is in use by dockerd (process 812): leave"), "{refused}");
+        let process = format!(
+            "(process {}): stop that process, or choose another port",
+            std::process::id()
+        );
+        assert!(
+            refused.contains(&process) && refused.lines().count() == 1,
+            "{refused}"
+        );
+        let holder = PortHolder::Process {
+            name: "dockerd".to_owned(),
+            pid: 812,
+        };
+        let refused = DaemonError::PortTaken {
+            addr: "0.0.0.0:2377".to_owned(),
+            holder,
+        }
+        .to_string();
+        assert!(
+            refused.starts_with("0.0.0.0:2377 is in use by dockerd (process 812): leave"),
+            "{refused}"
+        );
     }
 
     #[tokio::test]

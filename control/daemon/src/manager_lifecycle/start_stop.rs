@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::spec::Role;
 use mesh_manager::forward::LeaderClient;
+use mesh_manager::jobs::rediscovery::learn_members;
 use mesh_manager::manager::{Manager, Parts};
-use mesh_manager::rediscovery::learn_members;
 use mesh_manager::transport::{LocalManager, PeerTransport};
+use mesh_model::spec::Role;
 use mesh_process::essential;
 use mesh_raft::disk::DiskError;
 use mesh_raft::{MemberKind, OpenError, Raft, RaftConfig};
@@ -39,12 +39,17 @@ impl ManagerSupervisor {
         let membership = self.node.membership_file.now();
         match start {
             ManagerStart::None => {}
-            ManagerStart::Bootstrapped { raft, transport, listener } => {
+            ManagerStart::Bootstrapped {
+                raft,
+                transport,
+                listener,
+            } => {
                 self.run_manager(raft, transport, listener)?;
             }
             ManagerStart::Join { listener } => {
                 self.listener = Some(listener);
-                self.phase.send_replace(ManagerPhase::Joining { error: String::new() });
+                self.phase
+                    .send_replace(ManagerPhase::Joining { error: String::new() });
             }
             ManagerStart::Reopen => match self.peer_view(&membership).await {
                 // Postpone starting Raft, because the other managers report that this node is no longer a manager. For
@@ -110,7 +115,8 @@ impl ManagerSupervisor {
     ) -> Result<(), DaemonError> {
         let Some(raft_id) = membership.raft_id else {
             if membership.role == Role::Manager {
-                self.phase.send_replace(ManagerPhase::Joining { error: String::new() });
+                self.phase
+                    .send_replace(ManagerPhase::Joining { error: String::new() });
             }
             return Ok(());
         };
@@ -122,7 +128,10 @@ impl ManagerSupervisor {
             return self.become_sole_manager().await.map(drop);
         }
         let listener = listen(membership.listen_addr).await?;
-        let own = LocalManager { raft_id, addr: membership.manager_addr() };
+        let own = LocalManager {
+            raft_id,
+            addr: membership.manager_addr(),
+        };
         let (config, transport) = self.node.raft_config(own)?;
         let raft = match Raft::open(config).await {
             Ok(raft) => raft,
@@ -133,7 +142,10 @@ impl ManagerSupervisor {
                 if peer_view.others_are_majority(0) {
                     return self.rejoin_as_new_member(&error.to_string(), true).await;
                 }
-                self.hold(&stored_identity::corrupt_raft_message(&self.node.state, &error), HOLD_DURATION);
+                self.hold(
+                    &stored_identity::corrupt_raft_message(&self.node.state, &error),
+                    HOLD_DURATION,
+                );
                 return Ok(());
             }
             Err(error) => {
@@ -164,7 +176,9 @@ impl ManagerSupervisor {
         drop(listener);
         match verdict {
             StartupAction::JoinAsNewMember { reason } => {
-                return self.rejoin_as_new_member(&reason, peer_view.others_are_majority(voters)).await;
+                return self
+                    .rejoin_as_new_member(&reason, peer_view.others_are_majority(voters))
+                    .await;
             }
             StartupAction::Listen => {
                 self.hold(
@@ -191,7 +205,9 @@ impl ManagerSupervisor {
             tracing::error!(error, "delaying the start of the manager");
         }
         self.held_until = Some(Instant::now() + time);
-        self.phase.send_replace(ManagerPhase::Failed { error: error.to_owned() });
+        self.phase.send_replace(ManagerPhase::Failed {
+            error: error.to_owned(),
+        });
     }
 
     /// Creates the Raft state of a new member, or reopens the state from an interrupted attempt, and starts the
@@ -208,7 +224,10 @@ impl ManagerSupervisor {
             Some(listener) => listener,
             None => listen(membership.listen_addr).await?,
         };
-        let own = LocalManager { raft_id, addr: membership.manager_addr() };
+        let own = LocalManager {
+            raft_id,
+            addr: membership.manager_addr(),
+        };
         let (config, transport) = self.node.raft_config(own)?;
         let raft = match join_group(config, group).await {
             Ok(raft) => raft,
@@ -224,7 +243,10 @@ impl ManagerSupervisor {
     async fn assign_new_raft_id(&self) -> Result<u64, DaemonError> {
         self.node.state.clear_raft()?;
         let raft_id = random_raft_id();
-        self.node.membership_file.change(|membership| membership.raft_id = Some(raft_id)).await?;
+        self.node
+            .membership_file
+            .change(|membership| membership.raft_id = Some(raft_id))
+            .await?;
         Ok(raft_id)
     }
 
@@ -239,14 +261,20 @@ impl ManagerSupervisor {
                  backup");
         }
         let membership = self.node.membership_file.now();
-        let own =
-            LocalManager { raft_id: membership.raft_id.unwrap_or_default(), addr: membership.manager_addr() };
+        let own = LocalManager {
+            raft_id: membership.raft_id.unwrap_or_default(),
+            addr: membership.manager_addr(),
+        };
         essential::spawn("unlock key watch", self.node.keys.clone().follow(raft.clone()));
         essential::spawn(
             "Raft member watch",
             learn_members(self.node.managers.clone(), raft.members(), own.addr),
         );
-        let member = raft.members().borrow().get(own.raft_id).map(|member| (member.kind, member.addr));
+        let member = raft
+            .members()
+            .borrow()
+            .get(own.raft_id)
+            .map(|member| (member.kind, member.addr));
         let leader_client = LeaderClient::new(raft.clone(), Arc::new(self.node.tls.client_config()?));
         let manager = Manager::start(Parts {
             raft,
@@ -257,12 +285,17 @@ impl ManagerSupervisor {
             // A reboot empties the run directory.
             has_booted: std::fs::File::create_new(self.node.run_dir.join("manager-started")).is_ok(),
             acme_dns_hook: self.node.acme_dns_hook.clone(),
+            job_host: self.node.job_host.clone(),
             leader_client: leader_client.clone(),
             api: self.node.api.routes(leader_client),
             cluster: membership.cluster,
             managers: self.node.managers.clone(),
         })?;
-        self.process = ManagerProcess::Running { manager, votes: false, dispensable: false };
+        self.process = ManagerProcess::Running {
+            manager,
+            votes: false,
+            dispensable: false,
+        };
         if let Some((MemberKind::Voter, recorded)) = member {
             self.mark_as_voter();
             if let ManagerProcess::Running { votes, .. } = &mut self.process {
@@ -271,7 +304,8 @@ impl ManagerSupervisor {
                 *votes = recorded.is_none_or(|addr| addr == own.addr);
             }
         } else {
-            self.phase.send_replace(ManagerPhase::Joining { error: String::new() });
+            self.phase
+                .send_replace(ManagerPhase::Joining { error: String::new() });
         }
         Ok(())
     }
@@ -279,7 +313,8 @@ impl ManagerSupervisor {
     pub(super) fn mark_as_voter(&mut self) {
         if let ManagerProcess::Running { manager, votes, .. } = &mut self.process {
             *votes = true;
-            self.phase.send_replace(ManagerPhase::Active(ActiveManager::from(&*manager)));
+            self.phase
+                .send_replace(ManagerPhase::Active(ActiveManager::from(&*manager)));
         }
     }
 
@@ -306,7 +341,10 @@ impl ManagerSupervisor {
         // Delete the encryption keys first, so that the Raft state is unreadable even if it cannot be deleted.
         self.node.keys.forget_state_keys()?;
         self.node.state.clear_raft()?;
-        self.node.membership_file.change(|membership| membership.raft_id = None).await
+        self.node
+            .membership_file
+            .change(|membership| membership.raft_id = None)
+            .await
     }
 
     /// Deletes the manager's Raft state, so that the manager rejoins the group as a new member.
@@ -351,5 +389,10 @@ async fn join_group(config: RaftConfig, group: Group) -> Result<Raft, OpenError>
     }
     let mut addrs = group.addrs;
     addrs.extend(config.addrs.iter());
-    Raft::join(RaftConfig { voters: group.voters, addrs, ..config }).await
+    Raft::join(RaftConfig {
+        voters: group.voters,
+        addrs,
+        ..config
+    })
+    .await
 }

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_core::spec::Role;
 use mesh_manager::manager::Manager;
+use mesh_model::spec::Role;
 use mesh_raft::Alarm;
 use mesh_rpc::backoff::Backoff;
 use tokio::net::TcpListener;
@@ -133,7 +133,8 @@ impl ManagerSupervisor {
                     continue;
                 }
                 NextStep::FetchMembers if matches!(&*self.phase.borrow(), ManagerPhase::None) => {
-                    self.phase.send_replace(ManagerPhase::Joining { error: String::new() });
+                    self.phase
+                        .send_replace(ManagerPhase::Joining { error: String::new() });
                 }
                 // The node was demoted before its manager component started. Clear the `Joining` phase, because the
                 // node will no longer join the Raft group.
@@ -177,7 +178,12 @@ impl ManagerSupervisor {
     fn next_step(&self, membership: &Membership) -> NextStep {
         match (&self.process, membership.role) {
             (ManagerProcess::Stopped, Role::Worker) if membership.raft_id.is_none() => NextStep::Idle,
-            (ManagerProcess::Running { dispensable: false, .. }, Role::Worker) => NextStep::AwaitRemoval,
+            (
+                ManagerProcess::Running {
+                    dispensable: false, ..
+                },
+                Role::Worker,
+            ) => NextStep::AwaitRemoval,
             (_, Role::Worker) => NextStep::StepDown,
             (ManagerProcess::Failed, Role::Manager) => NextStep::Idle,
             (ManagerProcess::Stopped, Role::Manager) if self.held_until.is_some() => NextStep::Hold,
@@ -203,9 +209,10 @@ impl ManagerSupervisor {
                     self.fail(error.to_string());
                 }
             }
-            alarm => self.fail(
-                alarm.map_or_else(|| "Raft stopped unexpectedly".to_owned(), |alarm| alarm.to_string()),
-            ),
+            alarm => self.fail(alarm.map_or_else(
+                || "Raft stopped unexpectedly".to_owned(),
+                |alarm| alarm.to_string(),
+            )),
         }
     }
 

@@ -43,9 +43,11 @@ impl ManagerSupervisor {
         match next_step {
             NextStep::Idle | NextStep::StepDown => std::future::pending().await,
             NextStep::FetchMembers => Outcome::Group(calls.members().await),
-            NextStep::BecomeVoter => {
-                Outcome::Entered(calls.enter(membership.raft_id.unwrap_or_default(), self.is_leader()).await)
-            }
+            NextStep::BecomeVoter => Outcome::Entered(
+                calls
+                    .enter(membership.raft_id.unwrap_or_default(), self.is_leader())
+                    .await,
+            ),
             NextStep::WatchMembership => {
                 wait_until_missing(self.node.managers.watch(), calls.own).await;
                 Outcome::MissingFromList
@@ -54,7 +56,9 @@ impl ManagerSupervisor {
                 self.await_removal(calls.own).await;
                 Outcome::SafeToRemove
             }
-            NextStep::Hold => Outcome::HoldExpired { listened_for_peers: self.wait_for_hold().await },
+            NextStep::Hold => Outcome::HoldExpired {
+                listened_for_peers: self.wait_for_hold().await,
+            },
         }
     }
 
@@ -88,7 +92,9 @@ impl ManagerSupervisor {
         if managers.wait_for(|known| !known.contains(&own)).await.is_err() {
             std::future::pending::<()>().await;
         }
-        let ManagerProcess::Running { manager, .. } = &self.process else { return };
+        let ManagerProcess::Running { manager, .. } = &self.process else {
+            return;
+        };
         let id = self.node.membership_file.now().raft_id.unwrap_or_default();
         wait_until_removed(manager.raft(), id).await;
     }
@@ -98,7 +104,13 @@ impl ManagerSupervisor {
 /// `REMOVAL_TIMEOUT`, because a removed member may never learn of its removal.
 pub(super) async fn wait_until_removed(raft: &Raft, own: u64) {
     let mut members = raft.members();
-    drop(timeout(REMOVAL_TIMEOUT, members.wait_for(|members| members.get(own).is_none())).await);
+    drop(
+        timeout(
+            REMOVAL_TIMEOUT,
+            members.wait_for(|members| members.get(own).is_none()),
+        )
+        .await,
+    );
 }
 
 /// Waits until this manager's address `own` has been missing from the cluster's manager list for `MISSING_TIMEOUT`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_api::preflight::{Member, NodeAddresses, PortTest, PreflightReport};
 use mesh_api_server::port_test::Exchange;
-use mesh_core::spec::ClusterSpec;
+use mesh_model::spec::ClusterSpec;
 use tokio::runtime::Builder;
 
 use super::{Finding, Needs, Problem, findings, gather};
@@ -41,7 +41,10 @@ pub fn preflight(config: &Config, args: &PreflightArgs) -> Result<(), CommandErr
     if !nix::unistd::geteuid().is_root() {
         return Err(CommandError::NotRoot);
     }
-    let report = Builder::new_current_thread().enable_all().build()?.block_on(examine(config, args))?;
+    let report = Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(examine(config, args))?;
     let mut out = io::stdout();
     if args.json {
         return Ok(writeln!(out, "{}", serde_json::to_string(&report)?)?);
@@ -58,14 +61,27 @@ pub fn preflight(config: &Config, args: &PreflightArgs) -> Result<(), CommandErr
 
 async fn examine(config: &Config, args: &PreflightArgs) -> Result<PreflightReport, DaemonError> {
     let membership = StateDir::new(config.data_dir.clone()).load()?;
-    let remotes: Vec<_> = args.join.iter().map(|text| addresses::remote(text)).collect::<Result<_, _>>()?;
+    let remotes: Vec<_> = args
+        .join
+        .iter()
+        .map(|text| addresses::remote(text))
+        .collect::<Result<_, _>>()?;
     let machine = local_addresses().await?;
-    let listen = config.listen_addr.as_deref().and_then(|text| listen_addr(text).ok());
+    let listen = config
+        .listen_addr
+        .as_deref()
+        .and_then(|text| listen_addr(text).ok());
     let needs = Needs {
-        runtime: membership.as_ref().map_or_else(|| NodeRuntime::select(None, config), |it| it.runtime),
+        runtime: membership
+            .as_ref()
+            .map_or_else(|| NodeRuntime::select(None, config), |it| it.runtime),
         listen: listen.unwrap_or(DEFAULT_LISTEN),
         is_manager: true,
-        data_path_port: Some(config.data_path_port.unwrap_or(ClusterSpec::default().data_path_port)),
+        data_path_port: Some(
+            config
+                .data_path_port
+                .unwrap_or(ClusterSpec::default().data_path_port),
+        ),
     };
     let mut found = findings(gather(config, &needs).0, &needs);
     let mut addresses = None;
@@ -73,14 +89,19 @@ async fn examine(config: &Config, args: &PreflightArgs) -> Result<PreflightRepor
         match select_addresses(config, &remotes, &machine).await {
             Ok(selected) => addresses = Some(selected),
             Err(error) => {
-                found.push(Finding { problem: Problem::Address(error.to_string()), is_failure: true });
+                found.push(Finding {
+                    problem: Problem::Address(error.to_string()),
+                    is_failure: true,
+                });
             }
         }
     }
     Ok(PreflightReport {
         findings: found.iter().map(Into::into).collect(),
-        member: membership
-            .map(|it| Member { node_id: it.node.to_string(), cluster_id: it.cluster.to_string() }),
+        member: membership.map(|it| Member {
+            node_id: it.node.to_string(),
+            cluster_id: it.cluster.to_string(),
+        }),
         addresses,
         local_addresses: machine.iter().map(|local| local.address).collect(),
         socket: config.socket.display().to_string(),
@@ -94,21 +115,32 @@ async fn select_addresses(
 ) -> Result<NodeAddresses, DaemonError> {
     let selected = Addresses::select(config, RequestedAddresses::default(), remotes, machine).await?;
     let management = SocketAddr::new(selected.advertise, selected.advertise_port);
-    Ok(NodeAddresses { management, data_path: selected.data_path })
+    Ok(NodeAddresses {
+        management,
+        data_path: selected.data_path,
+    })
 }
 
 /// Runs this machine's side of the port test that `test` describes in JSON. Prints `ready` when the sockets are open,
 /// and the result as JSON when standard input is closed.
 pub fn port_test(config: &Config, test: &str) -> Result<(), CommandError> {
     let test: PortTest = serde_json::from_str(test)?;
-    let listen = config.listen_addr.as_deref().and_then(|text| listen_addr(text).ok());
-    Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let _listener = manager_lifecycle::listen(listen.unwrap_or(DEFAULT_LISTEN)).await?;
-        let exchange = Exchange::open(test, None)?;
-        writeln!(io::stdout(), "ready")?;
-        let input = std::thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
-        let start = std::time::Instant::now();
-        let result = exchange.run(|_, _| input.is_finished() || start.elapsed() > PORT_TEST_MAX).await;
-        Ok(writeln!(io::stdout(), "{}", serde_json::to_string(&result)?)?)
-    })
+    let listen = config
+        .listen_addr
+        .as_deref()
+        .and_then(|text| listen_addr(text).ok());
+    Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(async {
+            let _listener = manager_lifecycle::listen(listen.unwrap_or(DEFAULT_LISTEN)).await?;
+            let exchange = Exchange::open(test, None)?;
+            writeln!(io::stdout(), "ready")?;
+            let input = std::thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
+            let start = std::time::Instant::now();
+            let result = exchange
+                .run(|_, _| input.is_finished() || start.elapsed() > PORT_TEST_MAX)
+                .await;
+            Ok(writeln!(io::stdout(), "{}", serde_json::to_string(&result)?)?)
+        })
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use mesh_core::encryption::TUNNEL_PORT;
-use mesh_core::port::Protocol;
-use mesh_core::spec::ClusterSpec;
 use mesh_dataplane::{VerifiedPrograms, check_kernel};
+use mesh_model::encryption::TUNNEL_PORT;
+use mesh_model::port::Protocol;
+use mesh_model::spec::ClusterSpec;
 use mesh_runtime::native::{find_runtime, missing_controllers};
 use mesh_runtime::sockets::PortHolder;
 
@@ -22,7 +22,9 @@ pub fn gather(config: &Config, needs: &Needs) -> (Facts, Option<VerifiedPrograms
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let (kernel, programs) = load_programs(config);
     let missing_runtime = match needs.runtime {
-        NodeRuntime::Native => find_runtime(&config.oci_runtime).is_err().then(|| config.oci_runtime.clone()),
+        NodeRuntime::Native => find_runtime(&config.oci_runtime)
+            .is_err()
+            .then(|| config.oci_runtime.clone()),
         NodeRuntime::Docker => (!has_engine(config)).then(|| config.docker_socket.clone()),
     };
     let facts = Facts {
@@ -48,7 +50,10 @@ fn load_programs(config: &Config) -> (Kernel, Option<VerifiedPrograms>) {
     match VerifiedPrograms::load(&dataplane_config(config)) {
         Ok(programs) => {
             let xdp_error = programs.xdp_error.as_ref().map(ToString::to_string);
-            (xdp_error.map_or(Kernel::Accepts, Kernel::RejectsXdp), Some(programs))
+            (
+                xdp_error.map_or(Kernel::Accepts, Kernel::RejectsXdp),
+                Some(programs),
+            )
         }
         Err(error) => (Kernel::Rejects(error.to_string()), None),
     }
@@ -59,7 +64,9 @@ fn taken_ports(config: &Config, needs: &Needs) -> Vec<(Port, PortHolder)> {
     if dataplane_config(config).is_in_place() {
         return Vec::new();
     }
-    let vxlan = needs.data_path_port.unwrap_or(ClusterSpec::default().data_path_port);
+    let vxlan = needs
+        .data_path_port
+        .unwrap_or(ClusterSpec::default().data_path_port);
     let udp = |port| (SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)), Protocol::Udp);
     let ports = [
         (Port::Management(needs.listen), (needs.listen, Protocol::Tcp)),
@@ -68,7 +75,8 @@ fn taken_ports(config: &Config, needs: &Needs) -> Vec<(Port, PortHolder)> {
     ];
     let is_own =
         |holder: &PortHolder| matches!(holder, PortHolder::Process { pid, .. } if *pid == std::process::id());
-    let held =
-        ports.into_iter().filter_map(|(port, (at, protocol))| Some((port, PortHolder::find(at, protocol)?)));
+    let held = ports
+        .into_iter()
+        .filter_map(|(port, (at, protocol))| Some((port, PortHolder::find(at, protocol)?)));
     held.filter(|(_, holder)| !is_own(holder)).collect()
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use mesh_agent::network::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
-use mesh_core::id::TaskId;
-use mesh_core::time::Timestamp;
 use mesh_dataplane::desired::Location;
+use mesh_model::id::TaskId;
+use mesh_model::time::Timestamp;
 use mesh_runtime::Runtime;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvents};
 use mesh_runtime::copy::{CopyTarget, FileInfo};
@@ -110,7 +110,11 @@ impl FakeRuntime {
             }
         };
         let done = tokio::time::timeout(super::TEST_TIMEOUT, done).await;
-        assert!(done.is_ok(), "no {what} call for task {task}; calls so far: {:?}", self.log(task));
+        assert!(
+            done.is_ok(),
+            "no {what} call for task {task}; calls so far: {:?}",
+            self.log(task)
+        );
     }
 
     /// Sets the health check for newly prepared tasks.
@@ -142,11 +146,16 @@ impl FakeRuntime {
         match *self.fault.lock().unwrap() {
             Some(Fault::NoDescriptors) => {
                 let source = std::io::Error::from_raw_os_error(nix::libc::EMFILE);
-                Err(RuntimeError::Io { doing: "open", path: "/dev/urandom".into(), source })
+                Err(RuntimeError::Io {
+                    doing: "open",
+                    path: "/dev/urandom".into(),
+                    source,
+                })
             }
-            Some(Fault::NoImage) => {
-                Err(RuntimeError::NoSuchImage { image: "app:1".into(), known: "no others".into() })
-            }
+            Some(Fault::NoImage) => Err(RuntimeError::NoSuchImage {
+                image: "app:1".into(),
+                known: "no others".into(),
+            }),
             _ => Ok(()),
         }
     }
@@ -198,12 +207,13 @@ impl Runtime for FakeRuntime {
         self.check_fault()?;
         let health = self.check.lock().unwrap().clone();
         let prepared = PreparedTask {
-            local_data: mesh_core::object::LocalData::default(),
+            local_data: mesh_model::object::LocalData::default(),
             netns: netns(launch.id).into(),
             container_id: format!("{:064x}", launch.id.bits()),
             health,
         };
-        self.container_events.emit(ContainerAction::Create, launch, &prepared);
+        self.container_events
+            .emit(ContainerAction::Create, launch, &prepared);
         let found = ExistingTask {
             is_interrupted: false,
             launch: launch.clone(),
@@ -242,7 +252,10 @@ impl Runtime for FakeRuntime {
     async fn connections(&self, task: &TaskId) -> Result<Connections, RuntimeError> {
         self.check_fault()?;
         let inbound = self.inbound.lock().unwrap().get(task).copied().unwrap_or(0);
-        Ok(Connections { inbound, ..Connections::default() })
+        Ok(Connections {
+            inbound,
+            ..Connections::default()
+        })
     }
 
     async fn processes(&self, task: &TaskId, _: &str) -> Result<ProcessTable, RuntimeError> {
@@ -270,7 +283,12 @@ impl Runtime for FakeRuntime {
     }
 
     async fn logs(&self, _: &TaskId, _: LogQuery) -> Result<LogStream, RuntimeError> {
-        Ok(self.logs.lock().unwrap().pop_front().unwrap_or_else(|| futures_util::stream::empty().boxed()))
+        Ok(self
+            .logs
+            .lock()
+            .unwrap()
+            .pop_front()
+            .unwrap_or_else(|| futures_util::stream::empty().boxed()))
     }
 
     async fn list_logs(&self) -> Result<Vec<TaskLog>, RuntimeError> {
@@ -285,7 +303,11 @@ impl Runtime for FakeRuntime {
     async fn stop(&self, task: &TaskId) -> Result<Option<i32>, RuntimeError> {
         self.write(*task, "stop");
         self.check_fault()?;
-        self.set_state(*task, RunState::Exited { code: 143 }, ContainerAction::Die { code: 143 });
+        self.set_state(
+            *task,
+            RunState::Exited { code: 143 },
+            ContainerAction::Die { code: 143 },
+        );
         Ok(Some(143))
     }
 
@@ -294,10 +316,14 @@ impl Runtime for FakeRuntime {
         let mut unkillable = self.unkillable.lock().unwrap();
         if *unkillable > 0 {
             *unkillable -= 1;
-            return Err(RuntimeError::Unkillable { task: *task, seconds: 10 });
+            return Err(RuntimeError::Unkillable {
+                task: *task,
+                seconds: 10,
+            });
         }
         if let Some(found) = self.tasks.lock().unwrap().remove(task) {
-            self.container_events.emit(ContainerAction::Destroy, &found.launch, &found.prepared);
+            self.container_events
+                .emit(ContainerAction::Destroy, &found.launch, &found.prepared);
         }
         Ok(())
     }
@@ -342,7 +368,8 @@ impl FakeNetwork {
 
     /// Returns whether the task's namespace was attached before the task started.
     pub fn attached_before_start(&self, task: TaskId) -> bool {
-        self.last_before(task, "start").is_some_and(|(attached, _)| attached.contains(&netns(task)))
+        self.last_before(task, "start")
+            .is_some_and(|(attached, _)| attached.contains(&netns(task)))
     }
 
     /// Returns whether the task was stopped in the correct order. When the runtime's `stop` was called, the task must
@@ -377,7 +404,9 @@ impl FakeNetwork {
 
     fn last_before(&self, task: TaskId, what: &'static str) -> Option<(Vec<String>, Vec<String>)> {
         let journal = self.journal.lock().unwrap();
-        let at = journal.iter().position(|entry| *entry == Entry::Runtime(task, what))?;
+        let at = journal
+            .iter()
+            .position(|entry| *entry == Entry::Runtime(task, what))?;
         journal[..at].iter().rev().find_map(|entry| match entry {
             Entry::Network { attached, serving } => Some((attached.clone(), serving.clone())),
             Entry::Runtime(..) => None,
@@ -389,17 +418,31 @@ impl NodeNetwork for FakeNetwork {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
         self.held.subscribe().wait_for(|held| !held).await.unwrap();
         if let Some(reason) = *self.broken.lock().unwrap() {
-            return Err(NetworkError { message: reason.to_owned(), endpoints: None });
+            return Err(NetworkError {
+                message: reason.to_owned(),
+                endpoints: None,
+            });
         }
-        let local = view.state.endpoints.iter().filter_map(|(id, endpoint)| match &endpoint.location {
-            Location::Local(local) => Some((*id, local.netns.display().to_string())),
-            Location::Remote(_) => None,
-        });
+        let local = view
+            .state
+            .endpoints
+            .iter()
+            .filter_map(|(id, endpoint)| match &endpoint.location {
+                Location::Local(local) => Some((*id, local.netns.display().to_string())),
+                Location::Remote(_) => None,
+            });
         let local: Vec<(u32, String)> = local.collect();
         let balanced = |id: &u32| view.state.published.iter().any(|port| port.backends.contains(id));
-        let serving = local.iter().filter(|(id, _)| balanced(id)).map(|(_, netns)| netns.clone()).collect();
+        let serving = local
+            .iter()
+            .filter(|(id, _)| balanced(id))
+            .map(|(_, netns)| netns.clone())
+            .collect();
         let attached = local.into_iter().map(|(_, netns)| netns).collect();
-        self.journal.lock().unwrap().push(Entry::Network { attached, serving });
+        self.journal
+            .lock()
+            .unwrap()
+            .push(Entry::Network { attached, serving });
         self.changed.notify_one();
         Ok(self.left_out.lock().unwrap().clone())
     }

@@ -11,7 +11,7 @@ use futures_util::stream::{self, BoxStream};
 use hyper_util::rt::TokioIo;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::tasks::image_fetcher::ImageFetcher;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use mesh_rpc::proto::images_server::{Images as ImagesRpc, ImagesServer};
 use mesh_rpc::proto::{
     FetchImageRequest, ImageCopies, ImageLoginRequest, ImageLoginResponse, ImageReference, ImageReferences,
@@ -38,24 +38,39 @@ pub struct FakeManager {
 
 impl FakeManager {
     pub fn with_interruptions(times: u32) -> Self {
-        Self { breaks: times.into(), ..Self::default() }
+        Self {
+            breaks: times.into(),
+            ..Self::default()
+        }
     }
 
     pub fn stuck_with(task: TaskId) -> Self {
-        Self { stuck: Some(task), ..Self::default() }
+        Self {
+            stuck: Some(task),
+            ..Self::default()
+        }
     }
 
     async fn channel(self) -> Channel {
         let (client, server) = tokio::io::duplex(64 << 10);
         let incoming = stream::iter([Ok::<_, std::io::Error>(server)]).chain(stream::pending());
         tokio::spawn(
-            Server::builder().add_service(ImagesServer::new(self)).serve_with_incoming(incoming.boxed()),
+            Server::builder()
+                .add_service(ImagesServer::new(self))
+                .serve_with_incoming(incoming.boxed()),
         );
         let mut client = Some(TokioIo::new(client));
         let connect = tower::service_fn(move |_| {
-            std::future::ready(client.take().ok_or("the in-memory connection has already been used"))
+            std::future::ready(
+                client
+                    .take()
+                    .ok_or("the in-memory connection has already been used"),
+            )
         });
-        Endpoint::from_static("http://manager").connect_with_connector(connect).await.unwrap()
+        Endpoint::from_static("http://manager")
+            .connect_with_connector(connect)
+            .await
+            .unwrap()
     }
 }
 
@@ -67,19 +82,33 @@ impl ImagesRpc for FakeManager {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
-        if self.stuck.is_some_and(|task| task.to_string() == request.get_ref().task_id) {
-            let first = stream::iter([Ok(Piece { data: vec![0; 2_000_000] })]);
+        if self
+            .stuck
+            .is_some_and(|task| task.to_string() == request.get_ref().task_id)
+        {
+            let first = stream::iter([Ok(Piece {
+                data: vec![0; 2_000_000],
+            })]);
             return Ok(Response::new(first.chain(stream::pending()).boxed()));
         }
         let breaks = |left: u32| left.checked_sub(1);
-        let breaks = self.breaks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, breaks).is_ok();
+        let breaks = self
+            .breaks
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, breaks)
+            .is_ok();
         let end = breaks.then(|| Err(Status::unavailable("the leader is gone")));
-        let pieces = [Ok(Piece { data: vec![0; 1 << 10] })].into_iter().chain(end);
+        let pieces = [Ok(Piece {
+            data: vec![0; 1 << 10],
+        })]
+        .into_iter()
+        .chain(end);
         Ok(Response::new(stream::iter(pieces).boxed()))
     }
 
     async fn login(&self, _: Request<ImageLoginRequest>) -> Result<Response<ImageLoginResponse>, Status> {
-        Err(Status::unavailable("the fake manager has no registry credentials"))
+        Err(Status::unavailable(
+            "the fake manager has no registry credentials",
+        ))
     }
 
     async fn filter_needed(&self, _: Request<ImageReferences>) -> Result<Response<ImageReferences>, Status> {
@@ -106,7 +135,11 @@ pub struct FakeImages {
 impl FakeImages {
     pub async fn fetched_from(self, manager: FakeManager) -> ImageFetcher {
         let (_, channel) = watch::channel(Some(manager.channel().await));
-        ImageFetcher::new(Arc::new(self), FetchedImages::new(Path::new("/nonexistent")), channel)
+        ImageFetcher::new(
+            Arc::new(self),
+            FetchedImages::new(Path::new("/nonexistent")),
+            channel,
+        )
     }
 }
 
@@ -129,9 +162,20 @@ impl Images for FakeImages {
             return no_such_image();
         }
         let (references, digests, unproven, created, size, layers, labels) = Default::default();
-        let summary =
-            Summary { id: Digest::of(b""), references, digests, unproven, created, size, layers, labels };
-        Ok(Details { summary, document: serde_json::Value::Null })
+        let summary = Summary {
+            id: Digest::of(b""),
+            references,
+            digests,
+            unproven,
+            created,
+            size,
+            layers,
+            labels,
+        };
+        Ok(Details {
+            summary,
+            document: serde_json::Value::Null,
+        })
     }
 
     async fn load(&self, _: Receiver) -> Result<Vec<Loaded>, RuntimeError> {
@@ -143,10 +187,16 @@ impl Images for FakeImages {
             return Err(rejection().into());
         }
         while let Some(part) = archive.next().await {
-            part.map_err(|source| ImageError::Transfer { doing: "read", source })?;
+            part.map_err(|source| ImageError::Transfer {
+                doing: "read",
+                source,
+            })?;
         }
         self.runtime.set_fault(None);
-        Ok(Loaded { id: Digest::of(b""), references: Vec::new() })
+        Ok(Loaded {
+            id: Digest::of(b""),
+            references: Vec::new(),
+        })
     }
 
     async fn import(&self, _: Receiver, _: Import) -> Result<Loaded, RuntimeError> {

@@ -13,13 +13,13 @@ use mesh_agent::host::node_description::Describer;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_api_server::remote_api::RemoteApi;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::{Availability, Role};
 use mesh_core::store::Store;
-use mesh_core::version::VersionRange;
 use mesh_identity::{CertificateAuthority, JoinToken, ReloadableTls, TrustBundle, UnlockKey};
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::transport::LocalManager;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::{Availability, Role};
+use mesh_model::version::VersionRange;
 use mesh_raft::raft_node::RaftParameters;
 use mesh_raft::{Raft, RaftStatus};
 use mesh_rpc::entropy::SystemEntropy;
@@ -47,7 +47,10 @@ use super::{TEST_TIMEOUT, first, issue, memory_dir, own_loopback};
 /// the leader, so a busy machine must not cause an election.
 fn raft_parameters() -> RaftParameters {
     let default = RaftParameters::default();
-    RaftParameters { election_ticks: 3 * default.election_ticks, ..default }
+    RaftParameters {
+        election_ticks: 3 * default.election_ticks,
+        ..default
+    }
 }
 
 /// A running cluster member.
@@ -78,9 +81,15 @@ impl Node {
         let state = StateDir::new(dir.path().to_owned());
         let listener = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let (cluster, node) = (ClusterId::new(&mut SystemEntropy), NodeId::new(&mut SystemEntropy));
+        let (cluster, node) = (
+            ClusterId::new(&mut SystemEntropy),
+            NodeId::new(&mut SystemEntropy),
+        );
         let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
-        state.identity().save_trust(&TrustBundle::single(authority.root().clone())).unwrap();
+        state
+            .identity()
+            .save_trust(&TrustBundle::single(authority.root().clone()))
+            .unwrap();
         let identity = issue(&authority, node, cluster);
         let unlock = UnlockKey::new(&mut SystemEntropy);
         let keys = Keys::for_first_manager(state.identity(), identity, unlock, false).unwrap();
@@ -101,12 +110,21 @@ impl Node {
             joined_through: meshd::state::JoinAddresses::default(),
             cluster_version: VersionRange::SUPPORTED.min,
         };
-        let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
+        let own = LocalManager {
+            raft_id: manager_lifecycle::FIRST_MANAGER,
+            addr,
+        };
         let (mut config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();
         config.replica.raft = raft_parameters();
-        let raft = Raft::bootstrap(config, first(&authority, cluster, node, addr)).await.unwrap();
+        let raft = Raft::bootstrap(config, first(&authority, cluster, node, addr))
+            .await
+            .unwrap();
         state.save(&membership).unwrap();
-        let start = ManagerStart::Bootstrapped { raft, transport, listener };
+        let start = ManagerStart::Bootstrapped {
+            raft,
+            transport,
+            listener,
+        };
         Self::start(dir, FakeRuntime::default(), membership, keys, start).await
     }
 
@@ -130,7 +148,10 @@ impl Node {
     /// Returns a node whose daemon was killed immediately after the cluster admitted it.
     pub async fn admit_then_crash(by: &Self, role: Role) -> Stopped {
         let (dir, ..) = Self::admitted(by, role, own_loopback(0)).await;
-        Stopped { dir, runtime: FakeRuntime::default() }
+        Stopped {
+            dir,
+            runtime: FakeRuntime::default(),
+        }
     }
 
     async fn admitted(by: &Self, role: Role, addr: SocketAddr) -> (TempDir, Membership, Keys, TcpListener) {
@@ -138,7 +159,12 @@ impl Node {
         let state = StateDir::new(dir.path().to_owned());
         let listener = TcpListener::bind(addr).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let Joined { membership, identity, trust, .. } = Self::apply(by, role, addr).await.unwrap();
+        let Joined {
+            membership,
+            identity,
+            trust,
+            ..
+        } = Self::apply(by, role, addr).await.unwrap();
         assert_eq!(membership.role, role);
         state.identity().save_trust(&trust).unwrap();
         let keys = Keys::joined(state.identity(), identity).unwrap();
@@ -183,6 +209,7 @@ impl Node {
         let api = RemoteApi::default();
         let context = NodeContext {
             acme_dns_hook: None,
+            job_host: watch::channel(None).1,
             run_dir: "/nonexistent".into(),
             state: state.clone(),
             membership_file: membership_file.clone(),
@@ -235,13 +262,42 @@ impl Node {
             reported_pem: None,
         };
         tokio::spawn(renewing.run(stopping.clone()));
-        agent::start(facts, Arc::new(runtime.clone()), None, network, file, inbox, stopping).await.unwrap();
-        Self { dir, lifecycle, membership_file, keys, runtime, api, stop, end, session, state: session_state }
+        agent::start(
+            facts,
+            Arc::new(runtime.clone()),
+            None,
+            network,
+            file,
+            inbox,
+            stopping,
+        )
+        .await
+        .unwrap();
+        Self {
+            dir,
+            lifecycle,
+            membership_file,
+            keys,
+            runtime,
+            api,
+            stop,
+            end,
+            session,
+            state: session_state,
+        }
     }
 
     /// Shuts the daemon down gracefully, as SIGTERM does.
     pub async fn stop(self) -> Stopped {
-        let Self { dir, lifecycle, runtime, stop, end, session, .. } = self;
+        let Self {
+            dir,
+            lifecycle,
+            runtime,
+            stop,
+            end,
+            session,
+            ..
+        } = self;
         end.send_replace(Some(CloseReason::Restart));
         session.await.unwrap();
         stop.cancel();
@@ -263,7 +319,10 @@ impl Node {
 
     /// Returns the node's Raft handle. Panics unless the node is an active manager.
     pub fn raft(&self) -> Raft {
-        self.lifecycle.serving().expect("the node should be an active manager").raft
+        self.lifecycle
+            .serving()
+            .expect("the node should be an active manager")
+            .raft
     }
 
     pub fn store(&self) -> Store {
@@ -279,19 +338,28 @@ impl Node {
         };
         let trust = TrustBundle::from_pem(&cluster.trust).unwrap();
         let root = trust.roots().next().unwrap().digest();
-        JoinToken { root, secret: secret.expose().parse().unwrap() }
+        JoinToken {
+            root,
+            secret: secret.expose().parse().unwrap(),
+        }
     }
 
     /// Waits until the node is an active manager.
     pub async fn wait_until_manager(&self) {
-        self.wait_phase("active manager", |phase| matches!(phase, ManagerPhase::Active(_))).await;
+        self.wait_phase("active manager", |phase| matches!(phase, ManagerPhase::Active(_)))
+            .await;
     }
 
     /// Waits until the node is a worker, and asserts that its manager has stopped and its Raft state is deleted.
     pub async fn wait_until_worker(&self) {
         let mut membership_file = self.membership_file.watch();
         let demoted = membership_file.wait_for(|now| now.role == Role::Worker && now.raft_id.is_none());
-        drop(timeout(TEST_TIMEOUT, demoted).await.expect("the node should become a worker").unwrap());
+        drop(
+            timeout(TEST_TIMEOUT, demoted)
+                .await
+                .expect("the node should become a worker")
+                .unwrap(),
+        );
         assert!(matches!(*self.lifecycle.phase().borrow(), ManagerPhase::None));
         assert!(!self.raft_file().exists());
     }
@@ -299,7 +367,11 @@ impl Node {
     pub async fn wait_phase(&self, what: &str, is: impl Fn(&ManagerPhase) -> bool) {
         let mut phase = self.lifecycle.phase();
         let waited = timeout(TEST_TIMEOUT, phase.wait_for(|phase| is(phase))).await;
-        drop(waited.unwrap_or_else(|_| panic!("timed out waiting for {what}")).unwrap());
+        drop(
+            waited
+                .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+                .unwrap(),
+        );
     }
 
     /// Waits until the node's Raft status satisfies the predicate `is`, and returns that status. `what` names the
@@ -307,7 +379,10 @@ impl Node {
     pub async fn wait_role(&self, what: &str, is: impl Fn(&RaftStatus) -> bool) -> RaftStatus {
         let mut role = self.raft().status();
         let waited = timeout(TEST_TIMEOUT, role.wait_for(|role| is(role))).await;
-        waited.unwrap_or_else(|_| panic!("timed out waiting for {what}")).unwrap().clone()
+        waited
+            .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+            .unwrap()
+            .clone()
     }
 
     pub async fn leads(&self) {
@@ -328,7 +403,10 @@ impl Node {
             }
         });
         let Ok(found) = looked.await else {
-            panic!("timed out waiting for {what}; nodes: {:#?}", raft.store().nodes().collect::<Vec<_>>());
+            panic!(
+                "timed out waiting for {what}; nodes: {:#?}",
+                raft.store().nodes().collect::<Vec<_>>()
+            );
         };
         found
     }
@@ -340,12 +418,19 @@ impl Node {
         wanted.sort_unstable();
         let matched = members.wait_for(|members| !members.is_joint() && members.voters().iter().eq(&wanted));
         let outcome = timeout(TEST_TIMEOUT, matched).await.map(drop);
-        assert!(outcome.is_ok(), "expected voters {wanted:?}, found {:?}", self.raft().members().borrow());
+        assert!(
+            outcome.is_ok(),
+            "expected voters {wanted:?}, found {:?}",
+            self.raft().members().borrow()
+        );
     }
 
     /// Returns the client that forwards requests to the leader. Panics unless the node is an active manager.
     pub fn leader_client(&self) -> LeaderClient {
-        self.lifecycle.serving().expect("the node should be an active manager").leader_client
+        self.lifecycle
+            .serving()
+            .expect("the node should be an active manager")
+            .leader_client
     }
 
     /// Returns the node's advertised manager address.
@@ -365,7 +450,11 @@ impl Node {
     pub async fn open_not_at(&self, left: Option<SocketAddr>) -> (SocketAddr, bool) {
         let mut state = self.state.clone();
         let open = |state: &SessionState| matches!(state, SessionState::Open { manager, .. } if Some(*manager) != left);
-        match &*timeout(TEST_TIMEOUT, state.wait_for(open)).await.expect("a session should open").unwrap() {
+        match &*timeout(TEST_TIMEOUT, state.wait_for(open))
+            .await
+            .expect("a session should open")
+            .unwrap()
+        {
             SessionState::Open { manager, resumed } => (*manager, *resumed),
             SessionState::Lost { .. } => unreachable!(),
         }
@@ -383,7 +472,11 @@ impl Stopped {
     pub fn copy(&self) -> TempDir {
         let copy = memory_dir();
         let from = self.dir.path().join(".");
-        let copied = Command::new("cp").arg("-a").args([&from, copy.path()]).status().unwrap();
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([&from, copy.path()])
+            .status()
+            .unwrap();
         assert!(copied.success());
         copy
     }
@@ -399,7 +492,11 @@ impl Stopped {
         let free = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = free.local_addr().unwrap();
         let membership = state.load().unwrap().unwrap();
-        let moved = Membership { listen_addr: addr, advertise_port: addr.port(), ..membership };
+        let moved = Membership {
+            listen_addr: addr,
+            advertise_port: addr.port(),
+            ..membership
+        };
         state.save(&moved).unwrap();
         addr
     }
@@ -408,11 +505,20 @@ impl Stopped {
     pub fn set_known_managers(&self, managers: &[SocketAddr]) {
         let state = StateDir::new(self.dir.path().to_owned());
         let membership = state.load().unwrap().unwrap();
-        state.save(&Membership { managers: managers.to_vec(), ..membership }).unwrap();
+        state
+            .save(&Membership {
+                managers: managers.to_vec(),
+                ..membership
+            })
+            .unwrap();
     }
 
     pub fn addr(&self) -> SocketAddr {
-        StateDir::new(self.dir.path().to_owned()).load().unwrap().unwrap().manager_addr()
+        StateDir::new(self.dir.path().to_owned())
+            .load()
+            .unwrap()
+            .unwrap()
+            .manager_addr()
     }
 
     pub fn raft_file(&self) -> PathBuf {
@@ -420,7 +526,11 @@ impl Stopped {
     }
 
     pub fn node(&self) -> NodeId {
-        StateDir::new(self.dir.path().to_owned()).load().unwrap().unwrap().node
+        StateDir::new(self.dir.path().to_owned())
+            .load()
+            .unwrap()
+            .unwrap()
+            .node
     }
 
     pub async fn start(self) -> Node {
@@ -437,7 +547,10 @@ impl Stopped {
 pub async fn leader<'a>(nodes: &[&'a Node]) -> &'a Node {
     let found = timeout(TEST_TIMEOUT, async {
         loop {
-            if let Some(leader) = nodes.iter().find(|node| node.raft().status().borrow().is_leader()) {
+            if let Some(leader) = nodes
+                .iter()
+                .find(|node| node.raft().status().borrow().is_leader())
+            {
                 return *leader;
             }
             let mut roles: Vec<_> = nodes.iter().map(|node| node.raft().status()).collect();

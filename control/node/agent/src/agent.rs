@@ -18,15 +18,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
-use mesh_core::id::TaskId;
-use mesh_core::object::{TaskDeparture, TaskState};
 use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
+use mesh_model::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
+use mesh_model::id::TaskId;
+use mesh_model::object::{TaskDeparture, TaskState};
 use mesh_process::essential;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
+use mesh_runtime::health::health_tracker::HealthTracker;
 use mesh_runtime::health::prober::Prober;
+use mesh_runtime::starvation::Starvation;
 use mesh_runtime::task::{ExistingTask, RuntimeEvent};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -47,7 +49,7 @@ use crate::tasks::drain::DEREGISTRATION_TIMEOUT;
 use crate::tasks::image_fetcher::ImageFetcher;
 use crate::tasks::managed_task::{ManagedTask, SHORTAGE_TIMEOUT};
 use crate::tasks::state_machine::{
-    DeparturePhase, EndpointPhase, Failure, Operation, Process, Step, TaskRun, Wanted, next,
+    DeparturePhase, EndpointPhase, Failure, Interruption, Operation, Process, Step, TaskRun, Wanted, next,
 };
 
 /// The state of the agent's event loop.
@@ -60,6 +62,7 @@ pub struct Agent {
     images: Option<Arc<ImageFetcher>>,
     file: SavedStateFile,
     outbox: Outbox,
+    starvation: Starvation,
     /// Sender for the agent's own event queue. Background operations report their results through it.
     events: mpsc::UnboundedSender<Event>,
     views: watch::Sender<reconciler::NumberedNetwork>,
@@ -112,7 +115,12 @@ pub async fn start<N: NodeNetwork>(
     let saved = file.load()?;
     let runtime_events = runtime.events();
     let found = runtime.list().await;
-    let Inbox { handle, events, state, role_spec } = inbox;
+    let Inbox {
+        handle,
+        events,
+        state,
+        role_spec,
+    } = inbox;
     let (views, desired_networks) = watch::channel(reconciler::NumberedNetwork::default());
     let stopped = {
         let stop = stop.clone();
@@ -131,6 +139,7 @@ pub async fn start<N: NodeNetwork>(
         images,
         file,
         outbox: handle.outbox,
+        starvation: handle.starvation,
         events: handle.events,
         views,
         state,
@@ -197,7 +206,7 @@ impl Agent {
             Event::Runtime(RuntimeEvent::Gone { task }) => self.gone(task),
             Event::Runtime(RuntimeEvent::Interrupted { task }) => {
                 if let Some(entry) = self.tasks.get_mut(&task) {
-                    entry.run.interrupted = true;
+                    entry.run.interrupt(Interruption::Runtime);
                 }
             }
             Event::Runtime(RuntimeEvent::OutOfMemory { task }) => {
@@ -209,17 +218,29 @@ impl Agent {
             }
             Event::Evicted { task, error } => {
                 if let Some(entry) = self.tasks.get_mut(&task) {
-                    entry.run.eviction = Some(error);
+                    entry.run.interrupt(Interruption::Eviction { error });
                 }
             }
-            Event::Health { task, health, health_error } => {
-                if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.check().is_some()) {
+            Event::Health {
+                task,
+                health,
+                health_error,
+            } => {
+                if let Some(entry) = self
+                    .tasks
+                    .get_mut(&task)
+                    .filter(|entry| entry.run.check().is_some())
+                {
                     entry.set_health(health, health_error);
                 }
             }
             Event::Listening { task, listening } => self.set_listening(task, listening),
             Event::AwaitsImage { task, received } => self.report_download(task, received),
-            Event::Sandbox { task, container, started } => self.add_sandbox(task, container, started),
+            Event::Sandbox {
+                task,
+                container,
+                started,
+            } => self.add_sandbox(task, container, started),
             Event::Facts(reply) => drop(reply.send(self.node.clone())),
             Event::Node(node) => self.node = *node,
             Event::Probed(results) => self.probed = results,
@@ -234,7 +255,11 @@ impl Agent {
             Event::RoutesDrained(routing) => self.forget_former_routes(&routing),
             Event::Done { task, outcome } => self.done(task, outcome),
             Event::ApplyFailed { generation, reason } => self.network_error = Some((generation, reason)),
-            Event::Applied { generation, failed, complete } => {
+            Event::Applied {
+                generation,
+                failed,
+                complete,
+            } => {
                 self.applied = generation;
                 self.failed = failed;
                 if complete {
@@ -248,7 +273,10 @@ impl Agent {
 
     /// Returns the version and digest of the current assignments, or `None` before the first update.
     fn assignment_digest(&self) -> Option<AssignmentDigest> {
-        (self.version > 0).then(|| AssignmentDigest { version: self.version, digest: self.set.digest() })
+        (self.version > 0).then(|| AssignmentDigest {
+            version: self.version,
+            digest: self.set.digest(),
+        })
     }
 
     fn update(&mut self, update: AssignmentUpdate) {
@@ -272,7 +300,10 @@ impl Agent {
         });
         self.keep_former_routes(&services);
         let set = &self.set;
-        for ManagedTask { task, last_policy, .. } in self.tasks.values_mut() {
+        for ManagedTask {
+            task, last_policy, ..
+        } in self.tasks.values_mut()
+        {
             if set.tasks.contains_key(&task.id) && set.names.services.contains_key(&task.service) {
                 *last_policy = None;
             } else if let Some(policy) = policies.get(&task.service) {
@@ -288,7 +319,9 @@ impl Agent {
         self.discard_unknown();
         let mut departures = Vec::new();
         for (id, task) in &self.set.tasks {
-            let Some(entry) = self.tasks.get_mut(id) else { continue };
+            let Some(entry) = self.tasks.get_mut(id) else {
+                continue;
+            };
             entry.run.awaits_secrets_and_configs = false;
             entry.task.endpoints.clone_from(&task.endpoints);
             entry.task.succession.clone_from(&task.succession);
@@ -308,7 +341,9 @@ impl Agent {
     /// A stopping task first waits until all nodes have removed the task from their load balancers. When that wait
     /// begins, this function starts a timer that limits the wait to `DEREGISTRATION_TIMEOUT`.
     fn leave(&mut self, id: TaskId, departure: Option<TaskDeparture>) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if entry.leave(departure) {
             let events = self.events.clone();
             tokio::spawn(async move {
@@ -321,7 +356,9 @@ impl Agent {
     }
 
     fn deregistration_timed_out(&mut self, id: TaskId) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if entry.run.departure == DeparturePhase::Deregistering {
             tracing::warn!(task = %id, "timed out waiting for other nodes to deregister the task; draining its connections anyway");
             entry.run.departure = DeparturePhase::Draining;
@@ -329,7 +366,9 @@ impl Agent {
     }
 
     fn done(&mut self, id: TaskId, outcome: Outcome) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if !matches!(outcome, Outcome::Failed(_) | Outcome::Retry) {
             entry.shortage = None;
         }
@@ -346,8 +385,10 @@ impl Agent {
             Outcome::Started(_) | Outcome::Drained | Outcome::Retry | Outcome::Cancelled => {}
             Outcome::Flushed => run.flushed = true,
             Outcome::Stopped { code, error } => {
-                run.stop_error = error.unwrap_or_default();
-                run.process = Process::Exited { code: code.unwrap_or(crate::tasks::state_machine::KILLED) };
+                run.stop_error = error;
+                run.process = Process::Exited {
+                    code: code.unwrap_or(crate::tasks::state_machine::KILLED),
+                };
             }
             Outcome::Removed => run.removed = true,
             Outcome::Failed(failure) => self.failed(id, operation, failure),
@@ -362,7 +403,9 @@ impl Agent {
     ///
     /// An error that is not a resource shortage ends the task immediately.
     fn failed(&mut self, id: TaskId, operation: Option<Operation>, failure: Failure) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         let (verb, retry_for) = match operation {
             Some(Operation::Stop) => ("stop", Duration::MAX),
             _ => ("start", SHORTAGE_TIMEOUT),
@@ -375,7 +418,10 @@ impl Agent {
         };
         tracing::warn!(task = %id, error = failure.error, ?wait, "cannot {verb} a task because of a node error; retrying");
         entry.run.busy = operation;
-        if entry.set_error(None, &format!("this node cannot {verb} the task right now: {}", failure.error)) {
+        if entry.set_error(
+            None,
+            &format!("this node cannot {verb} the task right now: {}", failure.error),
+        ) {
             self.outbox.put(id, entry.status.clone());
         }
         let events = self.events.clone();
@@ -386,7 +432,10 @@ impl Agent {
             } else {
                 stop_requested.run_until_cancelled(sleep(wait)).await;
             }
-            let _ = events.send(Event::Done { task: id, outcome: Outcome::Retry });
+            let _ = events.send(Event::Done {
+                task: id,
+                outcome: Outcome::Retry,
+            });
         });
     }
 
@@ -412,11 +461,19 @@ impl Agent {
     /// Returns whether a task that the managers do not know is still running on a volume of the task `id`, or is the
     /// same replica and has been restarted by this node. The managers cannot make the task wait in those cases.
     fn awaits_unassigned_task(&self, id: TaskId) -> bool {
-        let Some(own) = self.tasks.get(&id).filter(|own| own.run.state < TaskState::Running) else {
+        let Some(own) = self
+            .tasks
+            .get(&id)
+            .filter(|own| own.run.state < TaskState::Running)
+        else {
             return false;
         };
         self.tasks.values().any(|ManagedTask { task, run, .. }| {
-            let mut names = task.volumes.iter().map(String::as_str).chain(task.spec.node_volumes());
+            let mut names = task
+                .volumes
+                .iter()
+                .map(String::as_str)
+                .chain(task.spec.node_volumes());
             run.wanted == Wanted::Gone
                 && matches!(run.process, Process::Running { .. })
                 && (names.any(|name| own.task.stamps.contains_key(name))
@@ -456,7 +513,9 @@ impl Agent {
     ///
     /// The crate documentation describes how the status reaches the load balancers of the other nodes.
     fn sync_health_check(&mut self, id: TaskId) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if entry.sync_health_status() {
             self.unsaved = true;
             self.outbox.put(id, entry.status.clone());
@@ -465,23 +524,39 @@ impl Agent {
             (None, _) => entry.prober = None,
             (Some(_), Some(_)) => {}
             (Some(check), None) => {
-                let (age, health) = (entry.age(), entry.run.health);
                 let (runtime, events) = (Arc::clone(&self.runtime), self.events.clone());
                 let report = move |health, health_error| {
                     // Ignore a send error, which means that the agent has stopped.
-                    let _ = events.send(Event::Health { task: id, health, health_error });
+                    let _ = events.send(Event::Health {
+                        task: id,
+                        health,
+                        health_error,
+                    });
                 };
                 let log = self.outbox.open_health_log(id);
-                let check =
-                    check.clone().with_start_grace(entry.task.spec.container.label_values().start_grace);
-                entry.prober = Some(Prober::start(runtime, id, check, age, health, log, report));
+                let check = check
+                    .clone()
+                    .with_start_grace(entry.task.spec.container.label_values().start_grace);
+                let tracker = HealthTracker::new(check, entry.run.health);
+                let starvation = self.starvation.clone();
+                entry.prober = Some(Prober::start(
+                    runtime,
+                    id,
+                    tracker,
+                    entry.age(),
+                    starvation,
+                    log,
+                    report,
+                ));
             }
         }
     }
 
     fn set_endpoint_phase(&mut self, id: TaskId, endpoint_phase: EndpointPhase) {
         let client = (endpoint_phase == EndpointPhase::Attached).then(|| self.dns_client(id));
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         entry.run.endpoint_phase = endpoint_phase;
         entry.run.settled = false;
         entry.required_generation = u64::MAX;
@@ -491,7 +566,10 @@ impl Agent {
                     "cannot allocate a DNS client address for the task: all addresses on this node are in \
                      use"
                     .to_owned();
-                entry.run.failure = Some(Failure { error, origin: Origin::Node });
+                entry.run.failure = Some(Failure {
+                    error,
+                    origin: Origin::Node,
+                });
             }
             Some(client) => entry.dns_client = client,
             None => {}
@@ -517,9 +595,17 @@ impl Agent {
 
     fn publish_state(&self) {
         let count = |test: fn(&TaskRun) -> bool| self.tasks.values().filter(|entry| test(&entry.run)).count();
+        let keepers = self.tasks.iter().filter(|(_, ManagedTask { task, run, .. })| {
+            task.slot == 1
+                && run
+                    .prepared
+                    .as_ref()
+                    .is_some_and(|it| it.local_data.has_anonymous_volumes)
+        });
         let state = AgentState {
             running: count(|run| matches!(run.process, Process::Running { .. })),
             present: count(|run| !run.removed),
+            with_anonymous_volumes: keepers.map(|(id, _)| *id).collect(),
             ..*self.state.borrow()
         };
         self.state.send_if_modified(|old| {

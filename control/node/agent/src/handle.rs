@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, HeldTask, NodeRoleSpec};
-use mesh_core::id::TaskId;
-use mesh_core::object::Health;
 use mesh_dataplane::ProbeResults;
+use mesh_model::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, HeldTask, NodeRoleSpec};
+use mesh_model::id::TaskId;
+use mesh_model::object::Health;
 use mesh_route::Routing;
+use mesh_runtime::starvation::Starvation;
 use mesh_runtime::task::RuntimeEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -134,6 +135,8 @@ pub struct AgentState {
     pub present: usize,
     /// Number of times that the agent has computed the node's network state and DNS table.
     pub network_rebuilds: u64,
+    /// The prepared tasks of first replicas that have anonymous volumes, which the managers may keep.
+    pub with_anonymous_volumes: Vec<TaskId>,
 }
 
 /// The channels to and from an agent.
@@ -151,6 +154,8 @@ pub struct AgentHandle {
     /// The node's desired role and the cluster's root certificates, as last sent by the managers. `None` until this
     /// daemon has received an assignment update.
     pub role_spec: watch::Receiver<Option<NodeRoleSpec>>,
+    /// The node's shortage of CPU or memory, which the health checks consult.
+    pub starvation: Starvation,
 }
 
 impl AgentHandle {
@@ -176,6 +181,11 @@ impl Inbox {
     pub fn events(&self) -> mpsc::UnboundedSender<Event> {
         self.handle.events.clone()
     }
+
+    /// Returns [`AgentHandle::starvation`], whose monitor the caller runs.
+    pub fn starvation(&self) -> Starvation {
+        self.handle.starvation.clone()
+    }
 }
 
 /// Creates the channels of an agent. Pass the [`Inbox`] to [`crate::agent::start`].
@@ -183,7 +193,20 @@ pub fn channel() -> (AgentHandle, Inbox) {
     let (sender, events) = mpsc::unbounded_channel();
     let (state, state_of) = watch::channel(AgentState::default());
     let (role_spec, role_spec_seen) = watch::channel(None);
-    let handle =
-        AgentHandle { events: sender, outbox: Outbox::default(), state: state_of, role_spec: role_spec_seen };
-    (handle.clone(), Inbox { handle, events, state, role_spec })
+    let handle = AgentHandle {
+        events: sender,
+        outbox: Outbox::default(),
+        state: state_of,
+        role_spec: role_spec_seen,
+        starvation: Starvation::default(),
+    };
+    (
+        handle.clone(),
+        Inbox {
+            handle,
+            events,
+            state,
+            role_spec,
+        },
+    )
 }

@@ -5,4 +5,4 @@ pub mod gateway;
 pub mod proxy_reports;
 pub mod request_proxy;
 pub(crate) mod tunnel_health;
-mod upstream;
+pub(crate) mod upstream;

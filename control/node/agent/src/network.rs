@@ -22,6 +22,7 @@ pub mod recorder;
 pub(crate) mod renderer;
 mod target_ports;
 pub(crate) mod weights;
+pub(crate) mod withdrawals;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -79,15 +80,29 @@ impl Network {
         describer: &Describer,
     ) -> Self {
         let launch = dns_launch(run_dir, &dataplane, own);
-        let dns = Arc::new(Dns { launch, supervisor: Supervisor::start(), published: Mutex::default() });
+        let dns = Arc::new(Dns {
+            launch,
+            supervisor: Supervisor::start(),
+            published: Mutex::default(),
+        });
         let gateway = Arc::new(Gateway::new(run_dir, dataplane.gateway_netns(), describer));
         let request_proxy = Arc::new(RequestProxy::new(run_dir, &dataplane, describer));
-        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption, gateway, request_proxy }
+        Self {
+            dataplane,
+            names_in_kernel: Arc::default(),
+            dns,
+            encryption,
+            gateway,
+            request_proxy,
+        }
     }
 
     /// Stops the DNS server when the node leaves the cluster. Fails if the server cannot be stopped.
     pub async fn stop_dns(&self) -> Result<(), mesh_helper::Error> {
-        self.dns.supervisor.stop(self.dns.launch.location.control.clone()).await
+        self.dns
+            .supervisor
+            .stop(self.dns.launch.location.control.clone())
+            .await
     }
 }
 
@@ -99,7 +114,12 @@ pub async fn stop_proxies(run_dir: &Path) -> Vec<(&'static str, mesh_helper::Err
         ("gateway", gateway::socket(run_dir)),
         ("request proxy", request_proxy::socket(run_dir)),
     ] {
-        failures.extend(mesh_helper::client::stop(&control).await.err().map(|error| (name, error)));
+        failures.extend(
+            mesh_helper::client::stop(&control)
+                .await
+                .err()
+                .map(|error| (name, error)),
+        );
     }
     failures
 }
@@ -144,14 +164,38 @@ fn dns_launch(run_dir: &Path, dataplane: &Dataplane, own: SocketAddr) -> Launch 
 impl Network {
     /// Returns the endpoints that were left out. An error of the request proxy's namespace affects only the proxy.
     async fn apply_to_dataplane(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
+        let withdrawn = self.dataplane.withdraw(&view.withdrawals).await;
+        withdrawn.map_err(|error| NetworkError {
+            message: error.to_string(),
+            endpoints: None,
+        })?;
         let request_proxy = self.request_proxy.prepare(view).await;
-        match &self.dataplane.apply(DesiredState { request_proxy, ..view.state.clone() }).await {
-            Ok(report) => Ok(report.left_out.iter().filter_map(|problem| problem.endpoint).collect()),
+        match &self
+            .dataplane
+            .apply(DesiredState {
+                request_proxy,
+                ..view.state.clone()
+            })
+            .await
+        {
+            Ok(report) => Ok(report
+                .left_out
+                .iter()
+                .filter_map(|problem| problem.endpoint)
+                .collect()),
             Err(failure)
-                if let [error @ DataplaneError::Endpoint { id: PROXY_ENDPOINT, .. }] = &*failure.errors =>
+                if let [
+                    error @ DataplaneError::Endpoint {
+                        id: PROXY_ENDPOINT, ..
+                    },
+                ] = &*failure.errors =>
             {
                 self.request_proxy.suspend(error).await;
-                Ok(failure.left_out.iter().filter_map(|problem| problem.endpoint).collect())
+                Ok(failure
+                    .left_out
+                    .iter()
+                    .filter_map(|problem| problem.endpoint)
+                    .collect())
             }
             Err(failure) => Err(network_error(failure)),
         }
@@ -182,7 +226,10 @@ impl NodeNetwork for Network {
         let made = self.apply_to_dataplane(view).await;
         let is_applied = !matches!(made, Err(NetworkError { endpoints: None, .. }));
         self.encryption.apply(view.encryption.as_ref(), is_applied).await;
-        tokio::join!(self.gateway.publish(view, is_applied), self.request_proxy.publish(view, is_applied));
+        tokio::join!(
+            self.gateway.publish(view, is_applied),
+            self.request_proxy.publish(view, is_applied)
+        );
         if !is_applied {
             return made;
         }
@@ -195,9 +242,10 @@ impl NodeNetwork for Network {
                 message: format!("cannot update the DNS table: {error}"),
                 endpoints: Some(left_out),
             }),
-            (Err(made), Err(error)) => {
-                Err(NetworkError { message: format!("{made}; cannot update the DNS table: {error}"), ..made })
-            }
+            (Err(made), Err(error)) => Err(NetworkError {
+                message: format!("{made}; cannot update the DNS table: {error}"),
+                ..made
+            }),
         }
     }
 
@@ -215,7 +263,10 @@ fn network_error(errors: &ApplyErrors) -> NetworkError {
         _ => None,
     };
     let endpoints = errors.errors.iter().map(endpoint).collect();
-    NetworkError { message: errors.to_string(), endpoints }
+    NetworkError {
+        message: errors.to_string(),
+        endpoints,
+    }
 }
 
 struct Dns {
@@ -230,7 +281,9 @@ impl Dns {
     async fn publish(&self, table: &Arc<Table>) -> Result<(), mesh_helper::Error> {
         let mut published = self.published.lock().await;
         if published.take().as_ref() != Some(table) {
-            self.supervisor.publish(self.launch.clone(), Arc::clone(table)).await?;
+            self.supervisor
+                .publish(self.launch.clone(), Arc::clone(table))
+                .await?;
         }
         *published = Some(Arc::clone(table));
         Ok(())

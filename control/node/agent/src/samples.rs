@@ -1,20 +1,25 @@
 //! A sample cluster for tests, with two nodes, two services, two overlay networks and the ingress network.
-#![allow(missing_docs, clippy::missing_panics_doc, clippy::unwrap_used, reason = "test fixtures")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    clippy::unwrap_used,
+    reason = "test fixtures"
+)]
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use mesh_core::assignment::{
+use mesh_model::assignment::{
     AssignmentSet, ClusterNames, EndpointView, NetworkView, PeerView, PublishedView, ServiceView,
 };
-use mesh_core::balancing::Balancing;
-use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
-use mesh_core::object::{
+use mesh_model::balancing::Balancing;
+use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use mesh_model::object::{
     EndpointId, Expectation, FormerTargets, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni,
 };
-use mesh_core::port::{Port, Protocol, PublishMode};
-use mesh_core::spec::{ContainerSpec, DnsConfig, Placement, Resources, RestartPolicy, TaskSpec};
-use mesh_core::time::Timestamp;
+use mesh_model::port::{Port, Protocol, PublishMode};
+use mesh_model::spec::{ContainerSpec, DnsConfig, Placement, Resources, RestartPolicy, TaskSpec};
+use mesh_model::time::Timestamp;
 
 use crate::host::resolver_config::ResolverConfig;
 use crate::network::facts::{LocalFacts, LocalTask, NodeFacts};
@@ -43,7 +48,10 @@ pub fn node() -> NodeFacts {
         uplinks: vec!["eth0".into()],
         path_mtu: 1500,
         manager_addresses: [].into(),
-        resolver: ResolverConfig { servers: vec![([192, 0, 2, 53], 53).into()], search: vec![] },
+        resolver: ResolverConfig {
+            servers: vec![([192, 0, 2, 53], 53).into()],
+            search: vec![],
+        },
     }
 }
 
@@ -56,6 +64,8 @@ pub fn facts() -> LocalFacts {
         peers: [].into(),
         dead_tunnels: [].into(),
         holds: [].into(),
+        withdrawn: [].into(),
+        own_withdrawals: mesh_dataplane::Withdrawals::default(),
     }
 }
 
@@ -64,6 +74,7 @@ pub fn facts() -> LocalFacts {
 pub fn task(id: u8, slot: u32) -> Task {
     let endpoint = |subnet_index: u8, network: u128| TaskEndpoint {
         is_late: false,
+        is_primary: false,
         id: EndpointId(u32::from(subnet_index) * 100 + u32::from(id)),
         network: net(network),
         address: address(subnet_index, id),
@@ -74,7 +85,10 @@ pub fn task(id: u8, slot: u32) -> Task {
         service: ServiceId::from_bits(WEB),
         service_name: "web".parse().unwrap(),
         spec: Arc::new(TaskSpec {
-            container: ContainerSpec { image: "mesh/whoami:1".into(), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                image: "mesh/whoami:1".into(),
+                ..ContainerSpec::default()
+            },
             resources: Resources::default(),
             restart: RestartPolicy::default(),
             placement: Placement::default(),
@@ -106,7 +120,8 @@ pub fn task(id: u8, slot: u32) -> Task {
         stamps: [].into(),
         inherited: None,
         succession: None,
-        restart_labels: mesh_core::object::RestartLabels::default(),
+        restart_labels: mesh_model::object::RestartLabels::default(),
+        survey: None,
     }
 }
 
@@ -152,6 +167,7 @@ pub fn endpoint(subnet_index: u8, network: u128, id: u8, node: u128) -> (Endpoin
 pub fn set() -> AssignmentSet {
     let web = ServiceView {
         translates_ipv6: false,
+        stack: String::new(),
         name: "Web".into(),
         created: 1,
         balancing: Balancing::default(),
@@ -160,7 +176,7 @@ pub fn set() -> AssignmentSet {
         routing: Arc::default(),
         requests: mesh_route::RequestOptions::default(),
         callers: None,
-        hold: mesh_core::label::DEFAULT_HOLD,
+        hold: mesh_model::label::DEFAULT_HOLD,
         former_targets: FormerTargets::default(),
         canary: None,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
@@ -171,11 +187,13 @@ pub fn set() -> AssignmentSet {
             protocol: Protocol::Tcp,
             mode: PublishMode::Ingress,
             loopback_only: false,
+            is_closed_database: false,
         }],
         clients: None,
     };
     let db = ServiceView {
         translates_ipv6: false,
+        stack: String::new(),
         name: "db".into(),
         created: 2,
         balancing: Balancing::default(),
@@ -184,7 +202,7 @@ pub fn set() -> AssignmentSet {
         routing: Arc::default(),
         requests: mesh_route::RequestOptions::default(),
         callers: None,
-        hold: mesh_core::label::DEFAULT_HOLD,
+        hold: mesh_model::label::DEFAULT_HOLD,
         former_targets: FormerTargets::default(),
         canary: None,
         vips: [(net(BACK), address(2, 250))].into(),
@@ -195,8 +213,12 @@ pub fn set() -> AssignmentSet {
     AssignmentSet {
         tasks: [(TaskId::from_bits(2), task(2, 1))].into(),
         peers: Arc::new([(NodeId::from_bits(THERE), PeerView::at([192, 0, 2, 12].into()))].into()),
-        networks: [network(INGRESS, "ingress", 0), network(FRONT, "Front", 1), network(BACK, "Back", 2)]
-            .into(),
+        networks: [
+            network(INGRESS, "ingress", 0),
+            network(FRONT, "Front", 1),
+            network(BACK, "Back", 2),
+        ]
+        .into(),
         endpoints: vec![
             endpoint(0, INGRESS, 2, HERE),
             endpoint(1, FRONT, 2, HERE),
@@ -206,7 +228,7 @@ pub fn set() -> AssignmentSet {
         .into(),
         names: Arc::new(ClusterNames {
             services: [(WEB, "web"), (DB, "db")]
-                .map(|(id, it)| (ServiceId::from_bits(id), mesh_core::name::digest(it)))
+                .map(|(id, it)| (ServiceId::from_bits(id), mesh_model::name::digest(it)))
                 .to_vec()
                 .into(),
             networks: [].into(),
@@ -221,6 +243,9 @@ pub fn local() -> LocalTask {
     LocalTask {
         accepts_ipv6: true,
         is_translated: false,
+        stack: String::new(),
+        udp_ports: None,
+        may_use_metadata: false,
         name: String::new(),
         spec_version: 1,
         netns: "/run/mesh/netns/2".into(),

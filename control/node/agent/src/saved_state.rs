@@ -11,18 +11,18 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentChanges, AssignmentDigest, AssignmentSet, HeldTask};
-use mesh_core::id::TaskId;
-use mesh_core::object::{Task, TaskState, TaskStatus};
-use mesh_core::time::Timestamp;
 use mesh_identity::files::{FileError, write_private};
+use mesh_model::assignment::{AssignmentChanges, AssignmentDigest, AssignmentSet, HeldTask};
+use mesh_model::id::TaskId;
+use mesh_model::object::{Task, TaskStatus};
+use mesh_model::time::Timestamp;
 use mesh_process::quarantine::move_aside;
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
 use crate::network::facts::Holds;
-use crate::tasks::state_machine::HOST_SHUTDOWN;
+use crate::tasks::state_machine::Interruption;
 
 /// Magic bytes at the start of a state file.
 const MAGIC: &[u8; 8] = b"meshv09\n";
@@ -60,10 +60,15 @@ impl SavedState {
     /// reports the task as shut down instead of failed. Does nothing if the task is unknown or has already ended.
     pub fn record_host_shutdown(&mut self, task: TaskId, exit_code: Option<i32>, now: Timestamp) {
         let status = self.tasks.get_mut(&task).map(|task| &mut task.status);
-        let Some(status) = status.filter(|status| !status.state.is_final()) else { return };
-        (status.state, status.timestamp) = (TaskState::Shutdown, now);
-        (status.message, status.err) = (HOST_SHUTDOWN.to_owned(), String::new());
-        status.cause = None;
+        let Some(status) = status.filter(|status| !status.state.is_final()) else {
+            return;
+        };
+        let report = Interruption::HostShutdown.report(false);
+        status.state = report.state;
+        status.timestamp = now;
+        report.message.clone_into(&mut status.message);
+        status.err = report.err;
+        status.cause = report.cause;
         if let Some(container) = &mut status.container {
             (container.pid, container.exit_code) = (0, exit_code);
         }
@@ -81,7 +86,10 @@ impl SavedState {
 
     /// Returns the version and digest of the saved assignments, or `None` if there are none.
     pub fn digest(&self) -> Option<AssignmentDigest> {
-        (self.version > 0).then(|| AssignmentDigest { version: self.version, digest: self.set.digest() })
+        (self.version > 0).then(|| AssignmentDigest {
+            version: self.version,
+            digest: self.set.digest(),
+        })
     }
 }
 
@@ -108,7 +116,13 @@ pub struct SavedTask {
 impl SavedTask {
     /// Creates the initial state of a task for which nothing has been saved yet.
     pub fn from_task(task: Task) -> Self {
-        Self { status: task.status.clone(), task, dns_client: None, drains_until: None, last_policy: None }
+        Self {
+            status: task.status.clone(),
+            task,
+            dns_client: None,
+            drains_until: None,
+            last_policy: None,
+        }
     }
 }
 
@@ -144,25 +158,35 @@ impl SavedStateFile {
     /// Creates a handle for the agent's saved state, without accessing the disk. `path` names the base file, which
     /// holds a full copy of the state.
     pub fn new(path: PathBuf) -> Self {
-        Self { path, base: Arc::default() }
+        Self {
+            path,
+            base: Arc::default(),
+        }
     }
 
     /// Reads the saved state. Returns an empty state if the file is missing.
     ///
     /// Fails if a file is unreadable or corrupt.
     pub fn load(&self) -> Result<SavedState, FileError> {
-        let Some(bytes) = read_file(&self.path)? else { return Ok(SavedState::default()) };
+        let Some(bytes) = read_file(&self.path)? else {
+            return Ok(SavedState::default());
+        };
         let corrupt = |path: &Path, reason: &str| FileError::Corrupt {
             path: path.to_owned(),
             reason: reason.to_owned(),
         };
         let mut saved: SavedState = decode(&bytes).map_err(|reason| corrupt(&self.path, reason))?;
         let path = self.increment_path();
-        let increment = read_file(&path)?.map(|bytes| decode::<Increment>(&bytes)).transpose();
+        let increment = read_file(&path)?
+            .map(|bytes| decode::<Increment>(&bytes))
+            .transpose();
         match increment.map_err(|reason| corrupt(&path, reason))? {
             Some(Increment { base, changes, state }) if bytes.starts_with(&base) => {
                 saved.set.apply_changes(changes);
-                Ok(SavedState { set: saved.set, ..state })
+                Ok(SavedState {
+                    set: saved.set,
+                    ..state
+                })
             }
             _ => Ok(saved),
         }
@@ -190,7 +214,13 @@ impl SavedStateFile {
         let mut base = self.base.lock().await;
         if let Some((base, set)) = &*base {
             let changes = set.difference(&saved.set);
-            let AssignmentChanges { services, service_names, endpoints, kept_addresses, .. } = &changes;
+            let AssignmentChanges {
+                services,
+                service_names,
+                endpoints,
+                kept_addresses,
+                ..
+            } = &changes;
             if services.len() + service_names.len() + endpoints.len() + kept_addresses.len() <= INCREMENT_MAX
             {
                 let state = SavedState {
@@ -199,9 +229,16 @@ impl SavedStateFile {
                     holds: saved.holds.clone(),
                     ..*saved
                 };
-                return write_file(self.increment_path(), &Increment { base: base.clone(), changes, state })
-                    .await
-                    .map(drop);
+                return write_file(
+                    self.increment_path(),
+                    &Increment {
+                        base: base.clone(),
+                        changes,
+                        state,
+                    },
+                )
+                .await
+                .map(drop);
             }
         }
         // Write the full state to the base file. Clear `base`, the in-memory copy of that file, before the write. If
@@ -228,7 +265,10 @@ impl SavedStateFile {
 fn read_file(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(|source| FileError::Access { path: path.to_owned(), source }),
+        read => read.map(Some).map_err(|source| FileError::Access {
+            path: path.to_owned(),
+            source,
+        }),
     }
 }
 
@@ -256,7 +296,7 @@ fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Result<T, &'static str> {
 mod tests {
     use std::os::unix::fs::FileExt;
 
-    use mesh_core::id::ServiceId;
+    use mesh_model::id::ServiceId;
 
     use super::*;
     use crate::samples;
@@ -290,7 +330,10 @@ mod tests {
 
     fn add_services(saved: &mut SavedState, ids: std::ops::Range<u128>) {
         let view = saved.set.services.values().next().unwrap().clone();
-        saved.set.services.extend(ids.map(|id| (ServiceId::from_bits(id), view.clone())));
+        saved
+            .set
+            .services
+            .extend(ids.map(|id| (ServiceId::from_bits(id), view.clone())));
         saved.version += 1;
     }
 
@@ -352,7 +395,8 @@ mod tests {
         let open = fs::File::options().write(true).open(file.path()).unwrap();
         for bit in 0..good.len() * 8 {
             let at = u64::try_from(bit / 8).unwrap();
-            open.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at).unwrap();
+            open.write_all_at(&[good[bit / 8] ^ (1 << (bit % 8))], at)
+                .unwrap();
             refused(&file);
             open.write_all_at(&good[bit / 8..=bit / 8], at).unwrap();
         }

@@ -4,10 +4,11 @@
 //! side is `rpc_services/dispatcher.rs` in `mesh_manager`.
 //!
 //! `ManagerSelector` chooses the manager, `HeartbeatTimer` detects an unresponsive manager, and `AssignmentCursor` lets
-//! each session resume where the previous session ended.
+//! each session resume where the previous session ended. [`delivery`] detects a manager that responds but stores nothing.
 
 mod assignment_cursor;
 mod connection;
+pub mod delivery;
 mod heartbeat;
 mod manager_selector;
 pub mod outbox;
@@ -17,10 +18,10 @@ mod watchdog;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, GapError, HeldTask};
-use mesh_core::id::NodeId;
-use mesh_core::object::NodeDescription;
 use mesh_identity::{IdentityError, ReloadableTls};
+use mesh_model::assignment::{AssignmentDigest, GapError, HeldTask};
+use mesh_model::id::NodeId;
+use mesh_model::object::NodeDescription;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
 use mesh_rpc::known_managers::KnownManagers;
@@ -65,7 +66,11 @@ pub type End = watch::Receiver<Option<CloseReason>>;
 
 /// Waits for a request to close the session. A dropped sender counts as `CloseReason::Restart`.
 async fn close_requested(end: &mut End) -> CloseReason {
-    end.wait_for(Option::is_some).await.ok().and_then(|reason| *reason).unwrap_or(CloseReason::Restart)
+    end.wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|reason| *reason)
+        .unwrap_or(CloseReason::Restart)
 }
 
 /// The state of the node's session with the managers.
@@ -183,8 +188,10 @@ pub async fn keep(
             Some(SelectorAction::Connect(manager)) => {
                 let mut connection = Connection::new(&mut keeper);
                 let span = tracing::error_span!(parent: None, "session", %manager);
-                let result =
-                    connection.run(manager, selector.connect_timeout()).instrument(span.clone()).await;
+                let result = connection
+                    .run(manager, selector.connect_timeout())
+                    .instrument(span.clone())
+                    .await;
                 let stable = connection.uptime() >= STABLE_SESSION;
                 if keeper.settings.outbox.end_session() {
                     // The agent now restarts its tasks by itself. Ignore a send error, which means that it has stopped.
@@ -194,10 +201,14 @@ pub async fn keep(
                 keeper.settings.image_channel.send_replace(None);
                 let Err(error) = result else { return };
                 match error {
-                    SessionError::Closed { same_manager: true, .. } => selector.prefer(manager),
+                    SessionError::Closed {
+                        same_manager: true, ..
+                    } => selector.prefer(manager),
                     _ => selector.session_ended(manager, stable),
                 }
-                let lost = SessionState::Lost { error: error.to_string() };
+                let lost = SessionState::Lost {
+                    error: error.to_string(),
+                };
                 if *keeper.state.borrow() == lost {
                     tracing::debug!(parent: &span, %error, "manager session failed");
                 } else {
@@ -252,7 +263,11 @@ impl DigestClient {
     /// may still be starting, so this function returns the digest of the assignments on disk.
     /// [`AssignmentCursor::open`] checks whether that digest is still current.
     async fn digest(&mut self) -> Option<AssignmentDigest> {
-        let limit = if self.up { DIGEST_TIMEOUT.1 } else { DIGEST_TIMEOUT.0 };
+        let limit = if self.up {
+            DIGEST_TIMEOUT.1
+        } else {
+            DIGEST_TIMEOUT.0
+        };
         match timeout(limit, self.request()).await {
             Ok(Ok(digest)) => {
                 self.up = true;
@@ -285,5 +300,7 @@ impl DigestClient {
 }
 
 async fn describe_node(describer: Describer) -> NodeDescription {
-    tokio::task::spawn_blocking(move || describer.describe()).await.unwrap_or_default()
+    tokio::task::spawn_blocking(move || describer.describe())
+        .await
+        .unwrap_or_default()
 }

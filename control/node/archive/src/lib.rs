@@ -10,7 +10,7 @@
 //! - The depth of a tree costs neither stack nor file descriptors, and paths may exceed the kernel's `PATH_MAX`.
 //!
 //! The [`tree`] module measures and removes untrusted directory trees that tasks have written. The [`volume`] module
-//! makes exact copies of such trees. Both modules exist only on Linux.
+//! makes exact copies of such trees, and [`space`] keeps them from filling a disk. These modules exist only on Linux.
 //!
 //! # Examples
 //!
@@ -36,6 +36,8 @@ mod pack;
 mod pax;
 #[cfg_attr(not(target_os = "linux"), path = "portable_root.rs")]
 mod root;
+#[cfg(target_os = "linux")]
+pub mod space;
 #[cfg(target_os = "linux")]
 pub mod tree;
 mod unpack;
@@ -72,12 +74,19 @@ fn check_length(path: &Path) -> io::Result<()> {
 
 /// Returns whether `path` can only refer to a directory, because its last component is empty, `.` or `..`.
 fn is_directory_path(path: &Path) -> bool {
-    matches!(path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next(), None | Some(b"" | b"." | b".."))
+    matches!(
+        path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next(),
+        None | Some(b"" | b"." | b"..")
+    )
 }
 
 /// Prefixes an error's message with `path`, keeping its kind. Truncates a long path.
 fn with_path(path: &Path, error: &io::Error) -> io::Error {
     let path = path.to_string_lossy();
-    let rest = if path.chars().nth(SHOWN_MAX).is_some() { "..." } else { "" };
+    let rest = if path.chars().nth(SHOWN_MAX).is_some() {
+        "..."
+    } else {
+        ""
+    };
     io::Error::new(error.kind(), format!("{path:.SHOWN_MAX$}{rest}: {error}"))
 }

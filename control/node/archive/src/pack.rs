@@ -26,7 +26,11 @@ const BUFFER_SIZE: usize = 64 << 10;
 /// tree is too long. The mount point of a pseudo-filesystem is packed as an empty directory.
 pub fn pack(root: &Root, path: &Path, name: Option<&OsStr>, to: impl Write) -> io::Result<()> {
     let mut packer = Packer(Builder::new(BufWriter::with_capacity(BUFFER_SIZE, to)));
-    let own = if path.as_os_str().as_bytes().ends_with(b"/.") { None } else { path.file_name() };
+    let own = if path.as_os_str().as_bytes().ends_with(b"/.") {
+        None
+    } else {
+        path.file_name()
+    };
     let name = PathBuf::from(name.or(own).unwrap_or(OsStr::new(".")));
     match path.file_name().filter(|_| !is_directory_path(path)) {
         None => packer.tree(&root.directory(path)?, &name)?,
@@ -60,7 +64,8 @@ impl<W: Write> Packer<W> {
         if kind == FileType::Symlink {
             let target = readlinkat(parent, file, Vec::new())?;
             let target = PathBuf::from(std::ffi::OsString::from_vec(target.into_bytes()));
-            self.0.append_link(&mut header(&found, EntryType::Symlink), name, target)?;
+            self.0
+                .append_link(&mut header(&found, EntryType::Symlink), name, target)?;
         }
         Ok(kind)
     }
@@ -114,12 +119,21 @@ impl<W: Write> Packer<W> {
 /// follow a symlink, block on a FIFO or acquire a controlling terminal.
 fn open(parent: &OwnedFd, file: &OsStr, flags: OFlags) -> io::Result<OwnedFd> {
     let safe_flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    Ok(openat(parent, file, OFlags::RDONLY | flags | safe_flags, Mode::empty())?)
+    Ok(openat(
+        parent,
+        file,
+        OFlags::RDONLY | flags | safe_flags,
+        Mode::empty(),
+    )?)
 }
 
 /// Returns the name in the archive for `path` below the directory `name`.
 fn inside(name: &Path, path: &Path) -> PathBuf {
-    if name == Path::new(".") && !path.as_os_str().is_empty() { path.to_owned() } else { name.join(path) }
+    if name == Path::new(".") && !path.as_os_str().is_empty() {
+        path.to_owned()
+    } else {
+        name.join(path)
+    }
 }
 
 /// Returns `None` if the file `name` has disappeared, and adds `name` to other errors of the operating system.
@@ -131,7 +145,10 @@ fn unless_gone<T>(result: io::Result<T>, name: &Path) -> io::Result<Option<T>> {
     }
 }
 
-#[cfg_attr(target_os = "linux", expect(clippy::useless_conversion, reason = "`mode_t` has 16 bits on macOS"))]
+#[cfg_attr(
+    target_os = "linux",
+    expect(clippy::useless_conversion, reason = "`mode_t` has 16 bits on macOS")
+)]
 fn header(found: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);

@@ -11,7 +11,10 @@ const HEADER_SIZE: usize = size_of::<Header>();
 /// Returns the key and value of each PAX record in `headers`, the raw headers of one tar entry. `headers` may start
 /// with the previous entry's padding. Fails if a record is malformed. Returns no records if `headers` is truncated.
 pub fn pax_records(headers: &[u8]) -> io::Result<Vec<(&[u8], &[u8])>> {
-    let (mut data, mut records) = (extension(headers, EntryType::XHeader).unwrap_or_default(), Vec::new());
+    let (mut data, mut records) = (
+        extension(headers, EntryType::XHeader).unwrap_or_default(),
+        Vec::new(),
+    );
     while !data.is_empty() {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed PAX record");
         records.push(take_record(&mut data).ok_or_else(malformed)?);
@@ -24,7 +27,10 @@ pub fn pax_records(headers: &[u8]) -> io::Result<Vec<(&[u8], &[u8])>> {
 #[cfg(target_os = "linux")]
 pub fn long_name<'a>(headers: &'a [u8], kind: EntryType, key: &str) -> io::Result<Option<&'a [u8]>> {
     let gnu = extension(headers, kind).map(|name| name.strip_suffix(b"\0").unwrap_or(name));
-    Ok(gnu.or(pax_records(headers)?.into_iter().find(|it| it.0 == key.as_bytes()).map(|it| it.1)))
+    Ok(gnu.or(pax_records(headers)?
+        .into_iter()
+        .find(|it| it.0 == key.as_bytes())
+        .map(|it| it.1)))
 }
 
 /// Returns the data of the header of type `kind` in `headers`, if there is one.

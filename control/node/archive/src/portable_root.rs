@@ -22,13 +22,19 @@ impl Root {
     /// Opens `directory` as the root. Fails if it does not exist or is not a directory.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let follows_symlinks = directory == Path::new("/");
-        Ok(Self { directory: openat(CWD, directory, LOOKUP, Mode::empty())?, follows_symlinks })
+        Ok(Self {
+            directory: openat(CWD, directory, LOOKUP, Mode::empty())?,
+            follows_symlinks,
+        })
     }
 
     /// Returns a root in which a path that leads through a symlink fails.
     #[must_use]
     pub fn without_symlinks(self) -> Self {
-        Self { follows_symlinks: false, ..self }
+        Self {
+            follows_symlinks: false,
+            ..self
+        }
     }
 
     /// Opens a directory for listing or modifying its entries.
@@ -42,11 +48,12 @@ impl Root {
 
 /// Opens the directory `path` below `top`, one component at a time. Fails if a component is a symlink or `..`.
 pub fn open_beneath(top: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
-    path.components().try_fold(top.try_clone()?, |parent, part| match part {
-        Component::Normal(name) => Ok(openat(parent, name, LOOKUP | OFlags::NOFOLLOW, Mode::empty())?),
-        Component::ParentDir => Err(Errno::XDEV.into()),
-        _ => Ok(parent),
-    })
+    path.components()
+        .try_fold(top.try_clone()?, |parent, part| match part {
+            Component::Normal(name) => Ok(openat(parent, name, LOOKUP | OFlags::NOFOLLOW, Mode::empty())?),
+            Component::ParentDir => Err(Errno::XDEV.into()),
+            _ => Ok(parent),
+        })
 }
 
 /// Returns `false`, because only Linux has the pseudo-filesystems that a copy must skip.

@@ -62,7 +62,10 @@ impl FileInfo {
 impl Root {
     /// Opens `directory` as the root. Fails if it does not exist or is not a directory.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        Ok(Self(openat(CWD, directory, LOOKUP, Mode::empty())?, ResolveFlags::IN_ROOT))
+        Ok(Self(
+            openat(CWD, directory, LOOKUP, Mode::empty())?,
+            ResolveFlags::IN_ROOT,
+        ))
     }
 
     /// Returns a root in which a path that leads through a symlink fails with `ELOOP`.
@@ -74,13 +77,19 @@ impl Root {
     /// Returns the metadata of the file at `path`. A symlink is not followed unless the path ends in a slash. Fails if
     /// the file does not exist or is on a kernel pseudo-filesystem.
     pub fn stat(&self, path: &Path) -> io::Result<FileInfo> {
-        let follow = if is_directory_path(path) { OFlags::DIRECTORY } else { OFlags::NOFOLLOW };
+        let follow = if is_directory_path(path) {
+            OFlags::DIRECTORY
+        } else {
+            OFlags::NOFOLLOW
+        };
         let file = self.at(path, OFlags::PATH | follow)?;
         reject_pseudo_filesystem(&file)?;
         let found = fstat(&file)?;
         let is_link = FileType::from_raw_mode(found.st_mode) == FileType::Symlink;
         Ok(FileInfo {
-            name: path.file_name().map_or("/".into(), |name| name.to_string_lossy().into_owned()),
+            name: path
+                .file_name()
+                .map_or("/".into(), |name| name.to_string_lossy().into_owned()),
             size: u64::try_from(found.st_size).unwrap_or(0),
             mode: found.st_mode,
             modified: (found.st_mtime, u32::try_from(found.st_mtime_nsec).unwrap_or(0)),
@@ -98,7 +107,9 @@ impl Root {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
                 Err(error) => return Err(error),
             };
-            let Ok(target) = readlinkat(&link, "", Vec::new()) else { return Ok(path) };
+            let Ok(target) = readlinkat(&link, "", Vec::new()) else {
+                return Ok(path);
+            };
             let target = PathBuf::from(std::ffi::OsString::from_vec(target.into_bytes()));
             path = path.parent().unwrap_or(Path::new("/")).join(target);
         }
@@ -113,7 +124,11 @@ impl Root {
     }
 
     fn at(&self, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
-        let path = if path.as_os_str().is_empty() { Path::new("/") } else { path };
+        let path = if path.as_os_str().is_empty() {
+            Path::new("/")
+        } else {
+            path
+        };
         Ok(open_confined(&self.0, path, flags, self.1)?)
     }
 }
@@ -132,11 +147,24 @@ pub fn open_confined(
     let (mut rest, mut scope, mut reached) = (path.as_os_str().as_bytes(), scope, None::<OwnedFd>);
     loop {
         let from = reached.as_ref().map_or(dir.as_fd(), AsFd::as_fd);
-        let Some(part) = rest.get(..PATH_MAX) else { return open_short(from, rest, flags, scope) };
-        let end =
-            part.iter().rposition(|byte| *byte == b'/').filter(|end| *end > 0).ok_or(Errno::NAMETOOLONG)?;
-        reached = Some(open_short(from, &rest[..end], OFlags::PATH | OFlags::DIRECTORY, scope)?);
-        rest = rest[end..].iter().position(|byte| *byte != b'/').map_or(b".", |start| &rest[end + start..]);
+        let Some(part) = rest.get(..PATH_MAX) else {
+            return open_short(from, rest, flags, scope);
+        };
+        let end = part
+            .iter()
+            .rposition(|byte| *byte == b'/')
+            .filter(|end| *end > 0)
+            .ok_or(Errno::NAMETOOLONG)?;
+        reached = Some(open_short(
+            from,
+            &rest[..end],
+            OFlags::PATH | OFlags::DIRECTORY,
+            scope,
+        )?);
+        rest = rest[end..]
+            .iter()
+            .position(|byte| *byte != b'/')
+            .map_or(b".", |start| &rest[end + start..]);
         scope = scope.difference(ResolveFlags::IN_ROOT) | ResolveFlags::BENEATH;
     }
 }
@@ -156,7 +184,9 @@ fn open_short(
     let (path, scope) = (OsStr::from_bytes(path), scope | ResolveFlags::NO_MAGICLINKS);
     let mut attempts =
         (0..ATTEMPTS).map(|_| openat2(dir, path, flags | OFlags::CLOEXEC, Mode::empty(), scope));
-    attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
+    attempts
+        .find(|result| !matches!(result, Err(Errno::AGAIN)))
+        .unwrap_or(Err(Errno::AGAIN))
 }
 
 /// Returns whether `file` is on a kernel pseudo-filesystem such as proc or sysfs.

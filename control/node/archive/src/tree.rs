@@ -89,7 +89,11 @@ fn move_up(top: &OwnedFd, dir: &OwnedFd, name: &CStr, moved: &mut u64) -> Result
 pub fn mount_points() -> io::Result<Vec<PathBuf>> {
     let mountinfo = fs::read("/proc/thread-self/mountinfo")?;
     let mountinfo = String::from_utf8_lossy(&mountinfo);
-    Ok(mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape_mount_point).collect())
+    Ok(mountinfo
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .map(unescape_mount_point)
+        .collect())
 }
 
 /// Decodes the octal escapes that mountinfo (proc(5)) uses for spaces, tabs, newlines and backslashes.
@@ -104,7 +108,9 @@ pub fn unescape_mount_point(field: &str) -> PathBuf {
 /// Returns the disk space that the files under `dir` occupy, in bytes. Entries that cannot be read are skipped.
 pub fn disk_usage(dir: &Path) -> u64 {
     let mut bytes = 0;
-    measure(dir, |found| bytes += if is_directory(found) { 0 } else { allocated(found) });
+    measure(dir, |found| {
+        bytes += if is_directory(found) { 0 } else { allocated(found) }
+    });
     bytes
 }
 
@@ -138,13 +144,19 @@ fn allocated(found: &Stat) -> u64 {
 
 /// Calls `visit` for each entry under `dir` that can be read.
 fn measure(dir: &Path, mut visit: impl FnMut(&Stat)) {
-    let Ok(top) = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) else { return };
+    let Ok(top) = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) else {
+        return;
+    };
     // If the walk fails, the entries that it has visited still count.
     let _ = walk(&top, |parent, name, _| {
-        let Ok(directory) = openat(parent, name, DIRECTORY, Mode::empty()) else { return Ok(None) };
+        let Ok(directory) = openat(parent, name, DIRECTORY, Mode::empty()) else {
+            return Ok(None);
+        };
         let mut inner = Vec::new();
         for name in names(&directory).into_iter().flatten().map_while(Result::ok) {
-            let Ok(found) = statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+            let Ok(found) = statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) else {
+                continue;
+            };
             visit(&found);
             inner.extend(is_directory(&found).then_some(name));
         }
@@ -183,6 +195,12 @@ mod tests {
         fs::create_dir(dir.path().join("inner")).expect("directory");
         fs::write(dir.path().join("file"), vec![1; 1 << 16]).expect("file");
         fs::hard_link(dir.path().join("file"), dir.path().join("inner/link")).expect("link");
-        assert_eq!(footprint(dir.path()), Footprint { bytes: 1 << 16, inodes: 2 });
+        assert_eq!(
+            footprint(dir.path()),
+            Footprint {
+                bytes: 1 << 16,
+                inodes: 2
+            }
+        );
     }
 }

@@ -48,12 +48,18 @@ impl Unpack<'_> {
     /// Fails on I/O errors, if a path contains `..`, or if a directory would replace a non-directory or vice versa.
     pub fn run(&self, archive: impl Read) -> io::Result<()> {
         let directory = self.root.directory(self.directory)?;
-        let mut unpacker =
-            Unpacker { settings: self, path: PathBuf::new(), parent: directory, levels: Vec::new() };
+        let mut unpacker = Unpacker {
+            settings: self,
+            path: PathBuf::new(),
+            parent: directory,
+            levels: Vec::new(),
+        };
         for entry in Archive::new(archive).entries()? {
             let mut entry = entry?;
             let path = entry.path()?.into_owned();
-            unpacker.entry(&mut entry, &path).map_err(|error| with_path(&path, &error))?;
+            unpacker
+                .entry(&mut entry, &path)
+                .map_err(|error| with_path(&path, &error))?;
         }
         unpacker.enter(Path::new(""))
     }
@@ -97,7 +103,9 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn entry(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<()> {
-        let Some((parent, name)) = self.settings.split_path(path)? else { return Ok(()) };
+        let Some((parent, name)) = self.settings.split_path(path)? else {
+            return Ok(());
+        };
         let kind = entry.header().entry_type();
         self.enter(&parent)?;
         let attributes = Attributes::read(entry.header(), self.settings.ownership)?;
@@ -129,7 +137,12 @@ impl Unpacker<'_> {
     /// Makes `path` the current directory, and creates it and its parents if they are missing. Sets the owner, mode and
     /// modification time of the new directories that it leaves.
     fn enter(&mut self, path: &Path) -> io::Result<()> {
-        let common = self.path.components().zip(path.components()).take_while(|(a, b)| a == b).count();
+        let common = self
+            .path
+            .components()
+            .zip(path.components())
+            .take_while(|(a, b)| a == b)
+            .count();
         while self.levels.len() > common {
             // A task may have replaced the new directory with a symlink to a directory that must keep its attributes.
             if let Some((created, attributes)) = self.levels.pop().flatten()
@@ -207,7 +220,9 @@ fn invalid_input(reason: &str) -> io::Error {
 }
 
 fn link_target(entry: &Entry<'_, impl Read>) -> io::Result<PathBuf> {
-    let target = entry.link_name_bytes().ok_or_else(|| invalid_input("the link has no target"))?;
+    let target = entry
+        .link_name_bytes()
+        .ok_or_else(|| invalid_input("the link has no target"))?;
     Ok(PathBuf::from(OsStr::from_bytes(&target)))
 }
 
@@ -219,7 +234,10 @@ struct Attributes {
 }
 
 impl Attributes {
-    #[allow(clippy::cast_possible_truncation, reason = "the permission bits fit in macOS's 16-bit `mode_t`")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "the permission bits fit in macOS's 16-bit `mode_t`"
+    )]
     fn read(header: &Header, ownership: Ownership) -> io::Result<Self> {
         let id = |id: u64| {
             let id = u32::try_from(id).ok().filter(|id| *id != u32::MAX);
@@ -230,12 +248,19 @@ impl Attributes {
             Ownership::User(uid, gid) => Some((uid, gid)),
             Ownership::Caller => None,
         };
-        let allowed = if ownership == Ownership::Caller { 0o777 } else { 0o7777 };
+        let allowed = if ownership == Ownership::Caller {
+            0o777
+        } else {
+            0o7777
+        };
         let modified = i64::try_from(header.mtime()?).unwrap_or(0);
         Ok(Self {
             owner: owner.map(|(uid, gid)| (Uid::from_raw(uid), Gid::from_raw(gid))),
             mode: Mode::from_raw_mode((header.mode()? & allowed) as RawMode),
-            modified: Timespec { tv_sec: modified, tv_nsec: 0 },
+            modified: Timespec {
+                tv_sec: modified,
+                tv_nsec: 0,
+            },
         })
     }
 
@@ -246,7 +271,10 @@ impl Attributes {
             fchown(file, Some(uid), Some(gid))?;
         }
         fchmod(file, self.mode)?;
-        let times = Timestamps { last_access: self.modified, last_modification: self.modified };
+        let times = Timestamps {
+            last_access: self.modified,
+            last_modification: self.modified,
+        };
         Ok(futimens(file, &times)?)
     }
 }

@@ -82,5 +82,7 @@ fn as_bytes(path: &Path) -> ByteVec {
 /// calls have no `*at` variants. No rename or symlink in the tree can redirect this path, provided that the caller does
 /// not follow a symlink in the last component.
 fn path_in(directory: &OwnedFd, name: &OsStr) -> PathBuf {
-    Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
+    Path::new("/proc/self/fd")
+        .join(directory.as_raw_fd().to_string())
+        .join(name)
 }

@@ -26,7 +26,8 @@ pub fn identity(file: &OwnedFd) -> io::Result<Identity> {
 /// Returns whether `error` indicates that a file was removed or replaced after its directory was listed.
 pub fn is_gone(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
-    gone.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
+    gone.iter()
+        .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
 /// Returns the names in `directory`, without `.` and `..`.
@@ -45,7 +46,9 @@ pub fn walk(
     mut visit: impl FnMut(&OwnedFd, &OsStr, &Path) -> io::Result<Option<Descent>>,
 ) -> io::Result<()> {
     let mut path = PathBuf::new();
-    let Some((directory, names)) = visit(top, OsStr::new("."), &path)? else { return Ok(()) };
+    let Some((directory, names)) = visit(top, OsStr::new("."), &path)? else {
+        return Ok(());
+    };
     let mut levels = vec![(identity(&directory)?, names.into_iter())];
     let mut current = Some(directory);
     while let Some((_, names)) = levels.last_mut() {

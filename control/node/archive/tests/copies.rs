@@ -20,20 +20,32 @@ use tempfile::TempDir;
 
 fn packed(root: &Path, path: &str, name: Option<&str>) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
-    pack(&Root::open(root)?, Path::new(path), name.map(OsStr::new), &mut archive)?;
+    pack(
+        &Root::open(root)?,
+        Path::new(path),
+        name.map(OsStr::new),
+        &mut archive,
+    )?;
     Ok(archive)
 }
 
 fn unpacked(archive: &[u8], root: &Path, directory: &str, name: Option<&str>) -> io::Result<()> {
     let (root, directory, name) = (&Root::open(root)?, Path::new(directory), name.map(OsStr::new));
-    Unpack { root, directory, name, ownership: Ownership::Caller }.run(archive)
+    Unpack {
+        root,
+        directory,
+        name,
+        ownership: Ownership::Caller,
+    }
+    .run(archive)
 }
 
 fn names(archive: &[u8]) -> Vec<String> {
     let mut archive = tar::Archive::new(archive);
     let entries = archive.entries().unwrap();
-    let mut names: Vec<_> =
-        entries.map(|entry| entry.unwrap().path().unwrap().to_str().unwrap().to_owned()).collect();
+    let mut names: Vec<_> = entries
+        .map(|entry| entry.unwrap().path().unwrap().to_str().unwrap().to_owned())
+        .collect();
     names.sort_unstable();
     names
 }
@@ -68,18 +80,38 @@ fn unpack_cannot_write_outside_root() {
     fs::write(outside.join("kept"), "kept").unwrap();
     let out = outside.to_str().unwrap();
 
-    let error = unpacked(&archive("../out/a", EntryType::Regular, "", b"x"), &inside, "/", None).unwrap_err();
+    let error = unpacked(
+        &archive("../out/a", EntryType::Regular, "", b"x"),
+        &inside,
+        "/",
+        None,
+    )
+    .unwrap_err();
     assert!(error.to_string().contains("must not contain `..`"), "{error}");
     unpacked(&archive("/abs", EntryType::Regular, "", b"x"), &inside, "/", None).unwrap();
     assert!(inside.join("abs").is_file());
     for (name, target) in [("up", "../out"), ("over", out)] {
-        unpacked(&archive(name, EntryType::Symlink, target, b""), &inside, "/", None).unwrap();
+        unpacked(
+            &archive(name, EntryType::Symlink, target, b""),
+            &inside,
+            "/",
+            None,
+        )
+        .unwrap();
         let through = archive(&format!("{name}/kept"), EntryType::Regular, "", b"changed");
         assert!(unpacked(&through, &inside, "/", None).is_err(), "{name}");
         unpacked(&archive(name, EntryType::Regular, "", b"x"), &inside, "/", None)
             .expect("the link is replaced");
     }
-    assert!(unpacked(&archive("hard", EntryType::Link, "../out/kept", b""), &inside, "/", None).is_err());
+    assert!(
+        unpacked(
+            &archive("hard", EntryType::Link, "../out/kept", b""),
+            &inside,
+            "/",
+            None
+        )
+        .is_err()
+    );
     unpacked(&archive("device", EntryType::Char, "", b""), &inside, "/", None).unwrap();
     assert!(!inside.join("device").exists(), "device entries are skipped");
     assert_eq!(fs::read_to_string(outside.join("kept")).unwrap(), "kept");
@@ -91,10 +123,26 @@ fn unpacking_cannot_replace_file_with_directory_or_directory_with_file() {
     let dir = TempDir::new().unwrap();
     fs::create_dir_all(dir.path().join("directory/full")).unwrap();
     fs::write(dir.path().join("file"), "x").unwrap();
-    let error = unpacked(&archive("directory", EntryType::Regular, "", b"x"), dir.path(), "/", None);
-    assert_eq!(error.unwrap_err().to_string(), "directory: cannot overwrite directory with non-directory");
-    let error = unpacked(&archive("file", EntryType::Directory, "", b""), dir.path(), "/", None);
-    assert_eq!(error.unwrap_err().to_string(), "file: cannot overwrite non-directory with directory");
+    let error = unpacked(
+        &archive("directory", EntryType::Regular, "", b"x"),
+        dir.path(),
+        "/",
+        None,
+    );
+    assert_eq!(
+        error.unwrap_err().to_string(),
+        "directory: cannot overwrite directory with non-directory"
+    );
+    let error = unpacked(
+        &archive("file", EntryType::Directory, "", b""),
+        dir.path(),
+        "/",
+        None,
+    );
+    assert_eq!(
+        error.unwrap_err().to_string(),
+        "file: cannot overwrite non-directory with directory"
+    );
 }
 
 #[test]
@@ -103,9 +151,12 @@ fn stat_resolves_symlinks_inside_root() {
     fs::create_dir_all(dir.path().join("run/app")).unwrap();
     fs::create_dir_all(dir.path().join("var")).unwrap();
     fs::write(dir.path().join("run/app/log"), "12345").unwrap();
-    for (target, link) in
-        [("/run", "var/run"), ("../run/app", "var/app"), ("app", "run/again"), ("loop", "loop")]
-    {
+    for (target, link) in [
+        ("/run", "var/run"),
+        ("../run/app", "var/app"),
+        ("app", "run/again"),
+        ("loop", "loop"),
+    ] {
         symlink(target, dir.path().join(link)).unwrap();
     }
     let root = Root::open(dir.path()).unwrap();
@@ -114,7 +165,10 @@ fn stat_resolves_symlinks_inside_root() {
     assert_eq!((log.name.as_str(), log.size, log.target), ("log", 5, None));
     let target = stat("/var/run/again").unwrap().target.unwrap();
     assert_eq!(stat(target.to_str().unwrap()).unwrap(), stat("/run/app").unwrap());
-    assert!(stat("/var/run/again/").unwrap().is_directory(), "a trailing slash follows the symlink");
+    assert!(
+        stat("/var/run/again/").unwrap().is_directory(),
+        "a trailing slash follows the symlink"
+    );
     assert!(stat("/loop").is_err());
     assert_eq!(stat("/none").unwrap_err().kind(), io::ErrorKind::NotFound);
     assert_eq!(stat("/").unwrap().name, "/");
@@ -124,7 +178,15 @@ fn stat_resolves_symlinks_inside_root() {
 fn copying_to_or_from_proc_is_rejected() {
     let error = packed(Path::new("/"), "/proc/self/environ", None).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::Unsupported);
-    assert!(unpacked(&archive("x", EntryType::Regular, "", b"x"), Path::new("/"), "/proc", None).is_err());
+    assert!(
+        unpacked(
+            &archive("x", EntryType::Regular, "", b"x"),
+            Path::new("/"),
+            "/proc",
+            None
+        )
+        .is_err()
+    );
 }
 
 /// While the test copies files, another thread repeatedly swaps a directory and a symlink. The symlink points outside
@@ -143,8 +205,14 @@ fn symlink_swap_race_cannot_escape_root() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                renameat_with(CWD, inside.join("a"), CWD, inside.join("link"), RenameFlags::EXCHANGE)
-                    .unwrap();
+                renameat_with(
+                    CWD,
+                    inside.join("a"),
+                    CWD,
+                    inside.join("link"),
+                    RenameFlags::EXCHANGE,
+                )
+                .unwrap();
             }
         });
         let written = archive("b/new", EntryType::Regular, "", b"x");
@@ -184,14 +252,29 @@ mod needs_root {
 
         let archive = packed(from.path(), "/etc/app", None).unwrap();
         let inside = format!("app/closed/{long}");
-        assert_eq!(names(&archive), ["app/", "app/closed/", &inside, "app/link", "app/run"]);
-        assert_eq!(names(&packed(from.path(), "/etc/app/run", Some("x")).unwrap()), ["x"]);
-        assert_eq!(names(&packed(from.path(), "etc/app/closed/.", None).unwrap()), ["./", long.as_str()]);
+        assert_eq!(
+            names(&archive),
+            ["app/", "app/closed/", &inside, "app/link", "app/run"]
+        );
+        assert_eq!(
+            names(&packed(from.path(), "/etc/app/run", Some("x")).unwrap()),
+            ["x"]
+        );
+        assert_eq!(
+            names(&packed(from.path(), "etc/app/closed/.", None).unwrap()),
+            ["./", long.as_str()]
+        );
 
         unpacked(&archive, to.path(), "/", Some("copy")).unwrap();
         let copy = to.path().join("copy");
-        assert_eq!(fs::read_to_string(copy.join("closed").join(&long)).unwrap(), "deep");
-        assert_eq!(fs::read_link(copy.join("link")).unwrap(), Path::new("/etc/passwd"));
+        assert_eq!(
+            fs::read_to_string(copy.join("closed").join(&long)).unwrap(),
+            "deep"
+        );
+        assert_eq!(
+            fs::read_link(copy.join("link")).unwrap(),
+            Path::new("/etc/passwd")
+        );
         assert_eq!(
             (mode(&copy.join("closed")), mode(&copy.join("run"))),
             (0o555, 0o755),

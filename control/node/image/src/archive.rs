@@ -35,9 +35,16 @@ pub fn spool(reader: impl Read, dir: &Path, space: &FreeSpace) -> Result<File, I
             Ok(0) => return Ok(file),
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(source) => return Err(ImageError::Transfer { doing: "read", source }),
+            Err(source) => {
+                return Err(ImageError::Transfer {
+                    doing: "read",
+                    source,
+                });
+            }
         };
-        let written = space.take(read as u64).and_then(|()| file.write_all(&buffer[..read]));
+        let written = space
+            .take(read as u64)
+            .and_then(|()| file.write_all(&buffer[..read]));
         written.map_err(ImageError::io("write to", dir))?;
     }
 }
@@ -62,7 +69,11 @@ impl Archive {
     /// Indexes a file returned by [`spool`]. Fails if it is not a valid tar archive or exceeds a limit.
     pub fn index(file: File) -> Result<Self, ImageError> {
         let files = Self::find(&file)?;
-        Ok(Self { file, files, read: Cell::new(0) })
+        Ok(Self {
+            file,
+            files,
+            read: Cell::new(0),
+        })
     }
 
     fn find(mut file: &File) -> Result<BTreeMap<PathBuf, Location>, ImageError> {
@@ -78,9 +89,18 @@ impl Archive {
                 return Err(ImageError::archive(format!("more than {FILES_MAX} files")));
             }
             let path = entry.path().map_err(broken)?.into_owned();
-            let link = entry.link_name().map_err(broken)?.map(std::borrow::Cow::into_owned);
-            if link.iter().chain([&path]).any(|name| name.as_os_str().len() > NAME_MAX) {
-                return Err(ImageError::archive(format!("a file name is longer than {NAME_MAX} bytes")));
+            let link = entry
+                .link_name()
+                .map_err(broken)?
+                .map(std::borrow::Cow::into_owned);
+            if link
+                .iter()
+                .chain([&path])
+                .any(|name| name.as_os_str().len() > NAME_MAX)
+            {
+                return Err(ImageError::archive(format!(
+                    "a file name is longer than {NAME_MAX} bytes"
+                )));
             }
             let location = match (entry.header().entry_type(), link) {
                 (EntryType::Regular | EntryType::Continuous, _) => {
@@ -109,9 +129,11 @@ impl Archive {
             location = self.files.get(&clean(to));
         }
         match location {
-            Some(Location::Content(at, size)) => {
-                Ok(Section { file: &self.file, at: *at, end: at.saturating_add(*size) })
-            }
+            Some(Location::Content(at, size)) => Ok(Section {
+                file: &self.file,
+                at: *at,
+                end: at.saturating_add(*size),
+            }),
             _ => Err(ImageError::archive(format!("missing file {path:?}"))),
         }
     }
@@ -120,15 +142,22 @@ impl Archive {
     pub fn document(&self, path: &str) -> Result<Vec<u8>, ImageError> {
         let section = self.open(path)?;
         if section.end - section.at > DOCUMENT_MAX {
-            return Err(ImageError::archive(format!("{path:?} is larger than {DOCUMENT_MAX} bytes")));
+            return Err(ImageError::archive(format!(
+                "{path:?} is larger than {DOCUMENT_MAX} bytes"
+            )));
         }
         self.read.set(self.read.get() + section.end - section.at);
         if self.read.get() > DOCUMENTS_MAX {
             let what = "the manifests and configuration files in the archive";
-            return Err(ImageError::archive(format!("{what} exceed {DOCUMENTS_MAX} bytes in total")));
+            return Err(ImageError::archive(format!(
+                "{what} exceed {DOCUMENTS_MAX} bytes in total"
+            )));
         }
         let mut bytes = Vec::new();
-        section.take(DOCUMENT_MAX).read_to_end(&mut bytes).map_err(ImageError::io("read", path))?;
+        section
+            .take(DOCUMENT_MAX)
+            .read_to_end(&mut bytes)
+            .map_err(ImageError::io("read", path))?;
         Ok(bytes)
     }
 }
@@ -156,13 +185,19 @@ pub struct Section<'a> {
 impl<'a> Section<'a> {
     /// Returns a reader for the entire file.
     pub fn whole(file: &'a File) -> Self {
-        Self { file, at: 0, end: u64::MAX }
+        Self {
+            file,
+            at: 0,
+            end: u64::MAX,
+        }
     }
 }
 
 impl Read for Section<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(buffer.len());
+        let left = usize::try_from(self.end - self.at)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
         let read = self.file.read_at(&mut buffer[..left], self.at)?;
         self.at += read as u64;
         Ok(read)

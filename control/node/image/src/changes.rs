@@ -7,8 +7,14 @@ use crate::error::{ChangeError, ImageError};
 
 /// Applies one instruction, such as `CMD ["/bin/app"]`. Fails if it is unsupported or malformed.
 pub fn apply(config: &mut ImageConfig, change: &str) -> Result<(), ImageError> {
-    let refuse = |reason| ImageError::Change { text: change.chars().take(256).collect(), reason };
-    let (instruction, rest) = change.trim().split_once(char::is_whitespace).unwrap_or((change.trim(), ""));
+    let refuse = |reason| ImageError::Change {
+        text: change.chars().take(256).collect(),
+        reason,
+    };
+    let (instruction, rest) = change
+        .trim()
+        .split_once(char::is_whitespace)
+        .unwrap_or((change.trim(), ""));
     let rest = rest.trim();
     if rest.is_empty() {
         return Err(refuse(ChangeError::Incomplete));
@@ -59,7 +65,10 @@ fn json_words(text: &str) -> Option<Vec<String>> {
 /// Parses `KEY=value KEY="another value"` or the legacy form `KEY value`.
 fn pairs(text: &str) -> Result<Vec<(String, String)>, ChangeError> {
     let words = shlex::split(text).ok_or(ChangeError::UnterminatedQuote)?;
-    let pair = |word: &str| word.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let pair = |word: &str| {
+        word.split_once('=')
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+    };
     let pairs = match words.first().and_then(|first| pair(first)) {
         Some(_) => words.iter().map(|word| pair(word)).collect::<Option<Vec<_>>>(),
         None => text
@@ -77,7 +86,9 @@ fn exposed(text: &str) -> Result<String, ChangeError> {
     if port_is_good && matches!(protocol, "tcp" | "udp" | "sctp") {
         return Ok(format!("{port}/{protocol}"));
     }
-    Err(ChangeError::Port { text: text.to_owned() })
+    Err(ChangeError::Port {
+        text: text.to_owned(),
+    })
 }
 
 /// Parses the arguments of `HEALTHCHECK`, such as `NONE` or `--interval=30s CMD curl -f http://localhost/`.
@@ -85,20 +96,32 @@ fn healthcheck(text: &str) -> Result<Healthcheck, ChangeError> {
     let mut check = Healthcheck::default();
     let mut rest = text;
     while rest.starts_with("--") {
-        let (option, after) =
-            rest.split_once(char::is_whitespace).ok_or(ChangeError::Expected("CMD or NONE"))?;
-        let (name, value) =
-            option.split_once('=').ok_or_else(|| ChangeError::NoValue { option: option.to_owned() })?;
-        let time = || nanoseconds(value).ok_or_else(|| ChangeError::Duration { text: value.to_owned() });
+        let (option, after) = rest
+            .split_once(char::is_whitespace)
+            .ok_or(ChangeError::Expected("CMD or NONE"))?;
+        let (name, value) = option.split_once('=').ok_or_else(|| ChangeError::NoValue {
+            option: option.to_owned(),
+        })?;
+        let time = || {
+            nanoseconds(value).ok_or_else(|| ChangeError::Duration {
+                text: value.to_owned(),
+            })
+        };
         match name {
             "--interval" => check.interval = time()?,
             "--timeout" => check.timeout = time()?,
             "--start-period" => check.start_period = time()?,
             "--start-interval" => check.start_interval = time()?,
             "--retries" => {
-                check.retries = value.parse().map_err(|_| ChangeError::Number { text: value.to_owned() })?;
+                check.retries = value.parse().map_err(|_| ChangeError::Number {
+                    text: value.to_owned(),
+                })?;
             }
-            _ => return Err(ChangeError::UnknownOption { option: name.to_owned() }),
+            _ => {
+                return Err(ChangeError::UnknownOption {
+                    option: name.to_owned(),
+                });
+            }
         }
         rest = after.trim_start();
     }
@@ -124,7 +147,10 @@ mod tests {
 
     fn changed(changes: &[&str]) -> ImageConfig {
         let mut config = ImageConfig::default();
-        changes.iter().try_for_each(|change| apply(&mut config, change)).unwrap();
+        changes
+            .iter()
+            .try_for_each(|change| apply(&mut config, change))
+            .unwrap();
         config
     }
 
@@ -150,9 +176,15 @@ mod tests {
         assert_eq!(config.entrypoint, ["/bin/app"]);
         assert_eq!(config.cmd, ["/bin/sh", "-c", "serve --all"]);
         assert_eq!(config.env, ["B=two words", "A=3 4"]);
-        assert_eq!(config.exposed_ports.into_iter().collect::<Vec<_>>(), ["53/udp", "80/tcp"]);
+        assert_eq!(
+            config.exposed_ports.into_iter().collect::<Vec<_>>(),
+            ["53/udp", "80/tcp"]
+        );
         assert_eq!(config.labels["vendor"], "some one");
-        assert_eq!((config.user.as_str(), config.working_dir.as_str()), ("www", "/srv/app"));
+        assert_eq!(
+            (config.user.as_str(), config.working_dir.as_str()),
+            ("www", "/srv/app")
+        );
         assert_eq!(config.volumes.into_iter().collect::<Vec<_>>(), ["/data", "/logs"]);
         assert_eq!(config.stop_signal, "SIGQUIT");
     }

@@ -18,7 +18,10 @@ pub fn decoded<'a>(reader: impl Read + 'a) -> Result<Box<dyn Read + 'a>, ImageEr
     let mut reader = BufReader::with_capacity(128 << 10, reader);
     let transfer = |source| match ImageError::from_wrapped(source) {
         Ok(error) => error,
-        Err(source) => ImageError::Transfer { doing: "read", source },
+        Err(source) => ImageError::Transfer {
+            doing: "read",
+            source,
+        },
     };
     let begin = reader.fill_buf().map_err(transfer)?;
     if begin.starts_with(GZIP) {

@@ -156,7 +156,9 @@ fn in_any_case<'de, D: Deserializer<'de>>(from: D) -> Result<ImageConfig, D::Err
     ];
     let mut fields: serde_json::Map<String, serde_json::Value> = nullable(from)?;
     for key in KEYS {
-        let found = fields.iter().find(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null());
+        let found = fields
+            .iter()
+            .find(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null());
         if let Some((_, value)) = found {
             fields.insert(key.to_owned(), value.clone());
         }

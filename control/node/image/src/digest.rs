@@ -68,7 +68,11 @@ impl Digest {
 
     /// Returns the 64 hexadecimal digits without the `sha256:` prefix, as used in file names.
     pub fn hex(&self) -> String {
-        self.0.iter().flat_map(|byte| [byte >> 4, byte & 0xf]).map(digit).collect()
+        self.0
+            .iter()
+            .flat_map(|byte| [byte >> 4, byte & 0xf])
+            .map(digit)
+            .collect()
     }
 
     /// Parses exactly 64 lowercase hexadecimal digits.
@@ -79,7 +83,9 @@ impl Digest {
             return None;
         }
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-            *byte = pair.iter().try_fold(0, |value, digit| Some(value << 4 | value_of(*digit)?))?;
+            *byte = pair
+                .iter()
+                .try_fold(0, |value, digit| Some(value << 4 | value_of(*digit)?))?;
         }
         Some(Self(bytes))
     }
@@ -114,7 +120,9 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, DigestError> {
         let digits = text.strip_prefix(PREFIX).and_then(Self::from_hex);
-        digits.ok_or_else(|| DigestError { text: text.chars().take(80).collect() })
+        digits.ok_or_else(|| DigestError {
+            text: text.chars().take(80).collect(),
+        })
     }
 }
 
@@ -126,7 +134,9 @@ impl Serialize for Digest {
 
 impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -139,8 +149,18 @@ mod tests {
         let empty = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Digest::of(b"").to_string(), empty);
         assert_eq!(empty.parse(), Ok(Digest::of(b"")));
-        assert_eq!(Digest::of_all(&b"some bytes"[..]).unwrap(), Digest::of(b"some bytes"));
-        for text in ["", "sha256:", &empty[7..], &empty[..70], &empty.to_uppercase(), "sha512:00"] {
+        assert_eq!(
+            Digest::of_all(&b"some bytes"[..]).unwrap(),
+            Digest::of(b"some bytes")
+        );
+        for text in [
+            "",
+            "sha256:",
+            &empty[7..],
+            &empty[..70],
+            &empty.to_uppercase(),
+            "sha512:00",
+        ] {
             assert!(text.parse::<Digest>().is_err(), "{text}");
         }
     }

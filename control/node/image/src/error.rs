@@ -13,7 +13,7 @@ pub enum ImageError {
     NoSuchImage { name: String },
     /// The image reference is invalid.
     #[error(transparent)]
-    Reference(#[from] mesh_core::image::ImageError),
+    Reference(#[from] mesh_model::image::ImageError),
     /// An image cannot be removed because a container uses it or it has several tags. The message matches Docker's.
     #[error("conflict: unable to {doing} {name} ({remedy}) - {reason}")]
     Conflict {
@@ -122,7 +122,9 @@ impl ImageError {
 
     /// Creates an error for an invalid archive.
     pub(crate) fn archive(reason: impl Into<String>) -> Self {
-        Self::Archive { reason: reason.into() }
+        Self::Archive {
+            reason: reason.into(),
+        }
     }
 
     /// Extracts an `ImageError` that was wrapped with [`io::Error::other`]. Any other error is returned as `Err`.

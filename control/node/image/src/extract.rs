@@ -60,20 +60,31 @@ impl<'a> Extractor<'a> {
     /// Creates an extractor for the empty directory `root`. Fails if the directory cannot be opened.
     pub fn new(root: &Path, space: &'a FreeSpace) -> Result<Self, ImageError> {
         let root = File::open(root).map_err(ImageError::io("open", root))?.into();
-        Ok(Self { root, space, last: None, directories: Vec::new(), directory_names: 0, entries: 0, size: 0 })
+        Ok(Self {
+            root,
+            space,
+            last: None,
+            directories: Vec::new(),
+            directory_names: 0,
+            entries: 0,
+            size: 0,
+        })
     }
 
     /// Unpacks one archive entry, whose raw tar headers are `headers`. Fails if the entry is invalid, exceeds a limit,
     /// or cannot be written.
     pub fn add(&mut self, entry: &mut Entry<'_, impl Read>, headers: &[u8]) -> Result<(), ImageError> {
         let path = entry.path_bytes().into_owned();
-        self.try_add(entry, &path, headers).map_err(|error| unpack_error(&path, error))
+        self.try_add(entry, &path, headers)
+            .map_err(|error| unpack_error(&path, error))
     }
 
     fn try_add(&mut self, entry: &mut Entry<'_, impl Read>, path: &[u8], headers: &[u8]) -> io::Result<()> {
         self.entries += 1;
         if self.entries > ENTRIES_MAX {
-            return Err(io::Error::other(format!("the layer has more than {ENTRIES_MAX} files")));
+            return Err(io::Error::other(format!(
+                "the layer has more than {ENTRIES_MAX} files"
+            )));
         }
         self.space.take_file()?;
         if matches!(entry.header().entry_type(), EntryType::XGlobalHeader) {
@@ -81,7 +92,9 @@ impl<'a> Extractor<'a> {
         }
         let records = pax::records(entry, headers)?;
         // Skip the archive entry for `/`, because each task gets its own root directory.
-        let Some((parent, name)) = split(path) else { return Ok(()) };
+        let Some((parent, name)) = split(path) else {
+            return Ok(());
+        };
         self.enter(&parent)?;
         if name.as_bytes().starts_with(WHITEOUT) {
             return self.white_out(name.as_bytes());
@@ -143,7 +156,11 @@ impl<'a> Extractor<'a> {
 
     /// Opens a directory of the layer, resolving symlinks within the layer.
     fn open(&self, path: &Path) -> Result<OwnedFd, Errno> {
-        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+        let path = if path.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            path
+        };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         loop {
             match sys::openat2(&self.root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
@@ -169,7 +186,9 @@ impl<'a> Extractor<'a> {
         let root = rustix::fs::readlinkat(sys::CWD, format!("/proc/self/fd/{}", fd(&self.root)), Vec::new())?;
         let depth = |path: &[u8]| path.split(|byte| *byte == b'/').count();
         if depth(resolved.as_bytes()) > depth(root.as_bytes()) + DEPTH_MAX {
-            return Err(io::Error::other(format!("the path is more than {DEPTH_MAX} directories deep")));
+            return Err(io::Error::other(format!(
+                "the path is more than {DEPTH_MAX} directories deep"
+            )));
         }
         self.last = Some((path.to_owned(), directory));
         Ok(())
@@ -184,7 +203,12 @@ impl<'a> Extractor<'a> {
                 Err(Errno::NOENT) => {
                     self.space.take_file()?;
                     sys::mkdirat(&directory, part.as_os_str(), Mode::from_raw_mode(0o755))?;
-                    sys::chmodat(&directory, part.as_os_str(), Mode::from_raw_mode(0o755), AtFlags::empty())?;
+                    sys::chmodat(
+                        &directory,
+                        part.as_os_str(),
+                        Mode::from_raw_mode(0o755),
+                        AtFlags::empty(),
+                    )?;
                     self.open(&so_far)?
                 }
                 other => other?,
@@ -195,7 +219,10 @@ impl<'a> Extractor<'a> {
 
     /// Returns the directory that `enter` selected last.
     fn parent(&self) -> io::Result<&OwnedFd> {
-        self.last.as_ref().map(|(_, directory)| directory).ok_or_else(|| Errno::NOENT.into())
+        self.last
+            .as_ref()
+            .map(|(_, directory)| directory)
+            .ok_or_else(|| Errno::NOENT.into())
     }
 
     /// Removes the existing file `name` to make way for a new entry of type `kind`. An existing directory is kept if
@@ -224,7 +251,11 @@ impl<'a> Extractor<'a> {
             Err(Errno::EXIST) => {}
             other => other?,
         }
-        if opaque { set_opaque(&attributes::open(self.parent()?, name)?) } else { Ok(()) }
+        if opaque {
+            set_opaque(&attributes::open(self.parent()?, name)?)
+        } else {
+            Ok(())
+        }
     }
 
     fn node(&self, name: &OsStr, kind: FileType, device: sys::Dev) -> io::Result<()> {
@@ -239,7 +270,10 @@ impl<'a> Extractor<'a> {
     ) -> io::Result<()> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut file = File::from(sys::openat(self.parent()?, name, flags, Mode::RUSR | Mode::WUSR)?);
-        let mut content = SpaceChecked { inner: entry, space: self.space };
+        let mut content = SpaceChecked {
+            inner: entry,
+            space: self.space,
+        };
         self.size += io::copy(&mut content, &mut file)?;
         attributes.apply_to_file(&file)
     }
@@ -248,7 +282,13 @@ impl<'a> Extractor<'a> {
         let (from, from_name) = split(target).ok_or(Errno::PERM)?;
         let directory = self.open(&from)?;
         self.enter(parent)?;
-        Ok(sys::linkat(&directory, &from_name, self.parent()?, name, AtFlags::empty())?)
+        Ok(sys::linkat(
+            &directory,
+            &from_name,
+            self.parent()?,
+            name,
+            AtFlags::empty(),
+        )?)
     }
 
     /// Converts an OCI whiteout entry into an overlayfs whiteout device or opaque directory.
@@ -298,19 +338,29 @@ fn fd(file: &impl AsFd) -> i32 {
 }
 
 fn set_opaque(directory: &OwnedFd) -> io::Result<()> {
-    Ok(sys::fsetxattr(directory, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
+    Ok(sys::fsetxattr(
+        directory,
+        OPAQUE_XATTR,
+        b"y",
+        XattrFlags::empty(),
+    )?)
 }
 
 /// Returns the target of a link entry. Fails if it has none.
 fn target(entry: &Entry<'_, impl Read>) -> io::Result<Vec<u8>> {
-    let target = entry.link_name_bytes().ok_or_else(|| io::Error::other("the link has no target"))?;
+    let target = entry
+        .link_name_bytes()
+        .ok_or_else(|| io::Error::other("the link has no target"))?;
     Ok(target.into_owned())
 }
 
 fn device(entry: &Entry<'_, impl Read>) -> io::Result<sys::Dev> {
     let number = |part: io::Result<Option<u32>>| Ok::<_, io::Error>(part?.unwrap_or_default());
     let header = entry.header();
-    Ok(sys::makedev(number(header.device_major())?, number(header.device_minor())?))
+    Ok(sys::makedev(
+        number(header.device_major())?,
+        number(header.device_minor())?,
+    ))
 }
 
 /// Splits a path into parent directory and file name, resolving `..` and `/` within the layer. Returns `None` for the
@@ -353,8 +403,14 @@ mod tests {
 
     #[test]
     fn resource_exhaustion_is_not_reported_as_invalid_layer() {
-        assert!(matches!(unpack_error(b"a", Errno::MFILE.into()), ImageError::Io { .. }));
-        assert!(matches!(unpack_error(b"a", Errno::NOTDIR.into()), ImageError::Layer { .. }));
+        assert!(matches!(
+            unpack_error(b"a", Errno::MFILE.into()),
+            ImageError::Io { .. }
+        ));
+        assert!(matches!(
+            unpack_error(b"a", Errno::NOTDIR.into()),
+            ImageError::Layer { .. }
+        ));
     }
 
     #[test]

@@ -56,7 +56,10 @@ impl LayerDir {
     /// Moves a corrupt archive aside, and returns the error that describes the corruption.
     pub fn discard_archive(&self, reason: String) -> ImageError {
         let path = self.archive();
-        let error = ImageError::Damaged { path: path.clone(), reason };
+        let error = ImageError::Damaged {
+            path: path.clone(),
+            reason,
+        };
         match move_aside(&path, &error) {
             Ok(()) => error,
             Err(error) => ImageError::io("rename", path)(error),
@@ -96,8 +99,11 @@ impl LayerDir {
         let open = || File::open(self.archive()).and_then(zstd::Decoder::new);
         let archive = io::copy(&mut open()?, &mut io::sink())?;
         // Treat a tar error as the end of the archive, because `unpack` accepts archives that lack the final padding.
-        let files =
-            tar::Archive::new(open()?).entries()?.map_while(Result::ok).map(|entry| entry.size()).sum();
+        let files = tar::Archive::new(open()?)
+            .entries()?
+            .map_while(Result::ok)
+            .map(|entry| entry.size())
+            .sum();
         Ok(LayerSize { archive, files })
     }
 
@@ -114,10 +120,22 @@ impl LayerDir {
         let archive = self.archive();
         let file = File::create_new(&archive).map_err(ImageError::io("create", &archive))?;
         let encoder = zstd::Encoder::new(file, LEVEL).map_err(ImageError::io("write", &archive))?;
-        let mut content = Tee { inner: decoded(layer)?, digest: Hasher::new(), encoder, bytes: 0, space };
+        let mut content = Tee {
+            inner: decoded(layer)?,
+            digest: Hasher::new(),
+            encoder,
+            bytes: 0,
+            space,
+        };
         let files = unpack(&mut content, &tree, space)?;
-        content.encoder.finish().map_err(ImageError::io("write", &archive))?;
-        let size = LayerSize { archive: content.bytes, files };
+        content
+            .encoder
+            .finish()
+            .map_err(ImageError::io("write", &archive))?;
+        let size = LayerSize {
+            archive: content.bytes,
+            files,
+        };
         let path = self.size_file();
         let text = serde_json::to_vec(&size).map_err(ImageError::io("write", &path))?;
         fs::write(&path, text).map_err(ImageError::io("write", &path))?;
@@ -152,7 +170,9 @@ fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64,
         // Reject a sparse tar entry that `extractor.add` did not read to the end. The `io::copy` below would have to
         // read the rest. That could take unbounded time, because a small archive can describe a huge sparse file.
         if entry.header().entry_type().is_gnu_sparse() && entry.read(&mut [0]).map_err(broken)? > 0 {
-            return Err(ImageError::archive("corrupt layer: a sparse tar entry must be a regular file"));
+            return Err(ImageError::archive(
+                "corrupt layer: a sparse tar entry must be a regular file",
+            ));
         }
         io::copy(&mut entry, &mut io::sink()).map_err(broken)?;
         limiter.next_header();
@@ -195,7 +215,11 @@ pub struct HeaderLimiter<R> {
 impl<R> HeaderLimiter<R> {
     /// Wraps a reader that is positioned at a header.
     pub fn new(inner: R) -> Self {
-        Self { inner: inner.into(), left: Cell::new(HEADERS_MAX), headers: RefCell::default() }
+        Self {
+            inner: inner.into(),
+            left: Cell::new(HEADERS_MAX),
+            headers: RefCell::default(),
+        }
     }
 
     /// Resets the header size limit. Call this before reading the headers of the next entry.

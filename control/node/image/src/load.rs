@@ -39,7 +39,13 @@ impl Store {
             .map(|image| add_layers(&mut writer, &archive, image, &space, &|_| true))
             .collect::<Result<_, _>>()?;
         writer.commit(&loaded)?;
-        Ok(loaded.into_iter().map(|image| Loaded { id: image.id, references: image.references }).collect())
+        Ok(loaded
+            .into_iter()
+            .map(|image| Loaded {
+                id: image.id,
+                references: image.references,
+            })
+            .collect())
     }
 
     /// Loads an image from an archive that another node sent. `wanted` is the reference of the requested image. The
@@ -61,12 +67,17 @@ impl Store {
         wanted: &str,
         may_reuse: &dyn Fn(Digest) -> bool,
     ) -> Result<Loaded, ImageError> {
-        let expected = wanted.split_once('@').and_then(|(_, id)| id.parse::<Digest>().ok());
+        let expected = wanted
+            .split_once('@')
+            .and_then(|(_, id)| id.parse::<Digest>().ok());
         let space = FreeSpace::at(&self.dir)?;
         let archive = Archive::index(spool(archive, &self.drafts(), &space)?)?;
         let images = manifest::read(&archive)?;
         let [image] = images.as_slice() else {
-            return Err(ImageError::archive(format!("expected one image, found {}", images.len())));
+            return Err(ImageError::archive(format!(
+                "expected one image, found {}",
+                images.len()
+            )));
         };
         let found = Digest::of(&image.config);
         let chain = match expected.filter(|expected| *expected != found) {
@@ -83,10 +94,16 @@ impl Store {
             None => vec![normalize(wanted)?],
         };
         let mut writer = self.lock()?;
-        let new =
-            NewImage { references, chain, ..add_layers(&mut writer, &archive, image, &space, may_reuse)? };
+        let new = NewImage {
+            references,
+            chain,
+            ..add_layers(&mut writer, &archive, image, &space, may_reuse)?
+        };
         writer.commit(std::slice::from_ref(&new))?;
-        Ok(Loaded { id: new.id, references: new.references })
+        Ok(Loaded {
+            id: new.id,
+            references: new.references,
+        })
     }
 
     /// Creates a single-layer image from a tar archive of a root file system.
@@ -102,7 +119,9 @@ impl Store {
     ) -> Result<Loaded, ImageError> {
         let references = reference.map(new_reference).transpose()?.into_iter().collect();
         let mut config = ImageConfig::default();
-        changes.iter().try_for_each(|change| changes::apply(&mut config, change))?;
+        changes
+            .iter()
+            .try_for_each(|change| changes::apply(&mut config, change))?;
         let space = FreeSpace::at(&self.dir)?;
         let spooled = spool(root, &self.drafts(), &space)?;
         let mut writer = self.lock()?;
@@ -119,13 +138,27 @@ impl Store {
             os: "linux".to_owned(),
             created: created.clone(),
             config,
-            rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![found] },
-            history: vec![History { created, comment: message.to_owned() }],
+            rootfs: RootFs {
+                kind: "layers".to_owned(),
+                diff_ids: vec![found],
+            },
+            history: vec![History {
+                created,
+                comment: message.to_owned(),
+            }],
         };
         let config = serde_json::to_vec(&document).map_err(ImageError::io("write", &self.dir))?;
-        let new = NewImage { id: Digest::of(&config), config, references, chain: None };
+        let new = NewImage {
+            id: Digest::of(&config),
+            config,
+            references,
+            chain: None,
+        };
         writer.commit(std::slice::from_ref(&new))?;
-        Ok(Loaded { id: new.id, references: new.references })
+        Ok(Loaded {
+            id: new.id,
+            references: new.references,
+        })
     }
 }
 
@@ -147,7 +180,12 @@ fn add_layers(
     // manifest, and this function does not verify that claim.
     let named = image.references.iter().filter(|name| !name.contains('@'));
     let references = named.map(|name| normalize(name)).collect::<Result<_, _>>()?;
-    Ok(NewImage { id: Digest::of(&image.config), config: image.config.clone(), references, chain: None })
+    Ok(NewImage {
+        id: Digest::of(&image.config),
+        config: image.config.clone(),
+        references,
+        chain: None,
+    })
 }
 
 /// The reason why an image's configuration cannot be used.
@@ -170,5 +208,8 @@ pub fn diff_ids(config: &[u8], found: usize) -> Result<Vec<Digest>, ConfigError>
     if layers.len() == found && found <= LAYERS_MAX {
         return Ok(layers);
     }
-    Err(ConfigError::LayerCount { found, declared: layers.len() })
+    Err(ConfigError::LayerCount {
+        found,
+        declared: layers.len(),
+    })
 }

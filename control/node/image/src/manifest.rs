@@ -41,7 +41,10 @@ pub fn read(archive: &Archive) -> Result<Vec<Manifest>, ImageError> {
     let images = if archive.has(DOCKER) {
         let items: Vec<DockerItem> = json(DOCKER, &archive.document(DOCKER)?)?;
         check_count(items.len())?;
-        items.into_iter().map(|item| item.read(archive)).collect::<Result<_, _>>()?
+        items
+            .into_iter()
+            .map(|item| item.read(archive))
+            .collect::<Result<_, _>>()?
     } else if archive.has(OCI) {
         let index: Index = json(OCI, &archive.document(OCI)?)?;
         from_index(archive, &index, &[], 0)?
@@ -51,7 +54,11 @@ pub fn read(archive: &Archive) -> Result<Vec<Manifest>, ImageError> {
              file system",
         ));
     };
-    if images.is_empty() { Err(ImageError::archive("the archive contains no image")) } else { Ok(images) }
+    if images.is_empty() {
+        Err(ImageError::archive("the archive contains no image"))
+    } else {
+        Ok(images)
+    }
 }
 
 /// Reads an image's manifest, and any OCI indexes that lead to it, from an archive that another node sent. `digest` is
@@ -101,11 +108,20 @@ impl DockerItem {
         let config = archive.document(&self.config)?;
         // If the image configuration file is named after its digest, as in `HEX.json` or `blobs/sha256/HEX`, check that
         // its content has that digest.
-        let name = self.config.rsplit('/').next().unwrap_or_default().trim_end_matches(".json");
+        let name = self
+            .config
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches(".json");
         if let Some(expected) = Digest::from_hex(name) {
             check(&self.config, expected, &config)?;
         }
-        Ok(Manifest { config, layers: self.layers, references: self.repo_tags })
+        Ok(Manifest {
+            config,
+            layers: self.layers,
+            references: self.repo_tags,
+        })
     }
 }
 
@@ -118,7 +134,10 @@ struct Index {
 impl Index {
     /// Returns the entries for this machine's platform. Of the variants of one image, only the preferred one remains.
     fn runnable(&self) -> impl Iterator<Item = &Descriptor> {
-        let fitting = self.manifests.iter().filter(|descriptor| descriptor.matches_platform());
+        let fitting = self
+            .manifests
+            .iter()
+            .filter(|descriptor| descriptor.matches_platform());
         fitting.clone().filter(move |own| {
             let is_better = |other: &Descriptor| {
                 other.preference() < own.preference() && other.references() == own.references()
@@ -175,20 +194,29 @@ impl Descriptor {
 
     /// Returns the operating system and CPU architecture, if the descriptor specifies them.
     pub(crate) fn platform(&self) -> Option<(String, String)> {
-        self.platform.as_ref().map(|platform| (platform.os.clone(), platform.architecture.clone()))
+        self.platform
+            .as_ref()
+            .map(|platform| (platform.os.clone(), platform.architecture.clone()))
     }
 
     /// Returns whether the platform is unspecified or matches this machine. Build attestations have the platform
     /// `unknown` and do not match.
     pub(crate) fn matches_platform(&self) -> bool {
-        self.platform.as_ref().is_none_or(|it| it.os == "linux" && it.architecture == architecture())
+        self.platform
+            .as_ref()
+            .is_none_or(|it| it.os == "linux" && it.architecture == architecture())
     }
 
     /// Returns a key that orders the manifests of one image by preference. The baseline variant comes first, because it
     /// runs on every CPU of its architecture. Higher variants follow in ascending order, and then a manifest without a
     /// platform.
     pub(crate) fn preference(&self) -> (bool, &str) {
-        let Some(Platform { architecture, variant, .. }) = self.platform.as_deref() else {
+        let Some(Platform {
+            architecture,
+            variant,
+            ..
+        }) = self.platform.as_deref()
+        else {
             return (true, "");
         };
         match (architecture.as_str(), variant.as_str()) {
@@ -203,7 +231,9 @@ impl Descriptor {
         let named = self.annotations.get("io.containerd.image.name");
         let annotated = self.annotations.get("org.opencontainers.image.ref.name");
         let name = named.or(annotated.filter(|name| name.contains([':', '/'])));
-        name.into_iter().map(|name| name.chars().take(ANNOTATION_CHARS_MAX).collect()).collect()
+        name.into_iter()
+            .map(|name| name.chars().take(ANNOTATION_CHARS_MAX).collect())
+            .collect()
     }
 }
 
@@ -226,16 +256,28 @@ fn from_index(
             if nested == NESTED_MAX {
                 return Err(ImageError::archive("image indexes are nested too deeply"));
             }
-            images.extend(from_index(archive, &json(&descriptor.path(), &document)?, &names, nested + 1)?);
+            images.extend(from_index(
+                archive,
+                &json(&descriptor.path(), &document)?,
+                &names,
+                nested + 1,
+            )?);
             check_count(images.len())?;
         } else {
             let manifest: OciManifest = json(&descriptor.path(), &document)?;
             let layers = manifest.layers.iter().map(Descriptor::path).collect();
-            images.push(Manifest { config: manifest.config.read(archive)?, layers, references: names });
+            images.push(Manifest {
+                config: manifest.config.read(archive)?,
+                layers,
+                references: names,
+            });
         }
     }
     if any && images.is_empty() {
-        return Err(ImageError::archive(format!("no image for linux/{}", architecture())));
+        return Err(ImageError::archive(format!(
+            "no image for linux/{}",
+            architecture()
+        )));
     }
     Ok(images)
 }
@@ -245,5 +287,7 @@ fn check(path: &str, expected: Digest, bytes: &[u8]) -> Result<(), ImageError> {
     if found == expected {
         return Ok(());
     }
-    Err(ImageError::archive(format!("digest mismatch for {path}: expected {expected}, found {found}")))
+    Err(ImageError::archive(format!(
+        "digest mismatch for {path}: expected {expected}, found {found}"
+    )))
 }

@@ -53,21 +53,34 @@ impl ManifestChain {
             let found = Digest::of(text.as_bytes());
             let next = wanted.replace(found).unwrap_or(found);
             if next != found {
-                return Err(ImageError::Digest { expected: next, found });
+                return Err(ImageError::Digest {
+                    expected: next,
+                    found,
+                });
             }
             let document: Document =
                 serde_json::from_str(text).map_err(|error| manifest(error.to_string()))?;
             if let Some(config) = document.config {
                 let documents = documents[..=at].to_vec();
-                let digest = documents.first().map_or(found, |first| Digest::of(first.as_bytes()));
-                return Ok(Followed::Complete(Self { documents, digest, config, layers: document.layers }));
+                let digest = documents
+                    .first()
+                    .map_or(found, |first| Digest::of(first.as_bytes()));
+                return Ok(Followed::Complete(Self {
+                    documents,
+                    digest,
+                    config,
+                    layers: document.layers,
+                }));
             }
             if document.manifests.is_empty() {
                 return Err(manifest(
                     "the document is neither an image manifest nor an index, or uses an obsolete schema",
                 ));
             }
-            let fitting = document.manifests.iter().filter(|descriptor| descriptor.matches_platform());
+            let fitting = document
+                .manifests
+                .iter()
+                .filter(|descriptor| descriptor.matches_platform());
             let fitting = fitting.min_by_key(|descriptor| descriptor.preference());
             let missing = || manifest(format!("no manifest for linux/{}", architecture()));
             wanted = Some(fitting.ok_or_else(missing)?.digest);
@@ -103,12 +116,19 @@ impl ManifestChain {
 /// Returns the operating system and architecture of each manifest in the image index `document`. The result is empty if
 /// the document is not an index.
 pub fn platforms(document: &str) -> Vec<(String, String)> {
-    let manifests = serde_json::from_str::<Document>(document).map(|it| it.manifests).unwrap_or_default();
-    manifests.into_iter().filter_map(|descriptor| descriptor.platform()).collect()
+    let manifests = serde_json::from_str::<Document>(document)
+        .map(|it| it.manifests)
+        .unwrap_or_default();
+    manifests
+        .into_iter()
+        .filter_map(|descriptor| descriptor.platform())
+        .collect()
 }
 
 fn manifest(reason: impl Into<String>) -> ImageError {
-    ImageError::Manifest { reason: reason.into() }
+    ImageError::Manifest {
+        reason: reason.into(),
+    }
 }
 
 #[cfg(test)]
@@ -124,9 +144,11 @@ mod tests {
     #[test]
     fn baseline_variant_is_preferred() {
         let baseline = if architecture() == "arm64" { "v8" } else { "v1" };
-        for (variants, expected) in
-            [(&["v9", ""][..], ""), (&["v9", baseline, "v9.1"], baseline), (&["v9.1", "v9"], "v9")]
-        {
+        for (variants, expected) in [
+            (&["v9", ""][..], ""),
+            (&["v9", baseline, "v9.1"], baseline),
+            (&["v9.1", "v9"], "v9"),
+        ] {
             let entry = |variant: &&str| {
                 let mut entry = described(variant, architecture());
                 entry["platform"]["variant"] = json!(variant);
@@ -134,7 +156,11 @@ mod tests {
             };
             let index = json!({"manifests": variants.iter().map(entry).collect::<Vec<_>>()}).to_string();
             let followed = ManifestChain::read(&[index], None).unwrap();
-            assert_eq!(followed, Followed::Next(Digest::of(expected.as_bytes())), "{variants:?}");
+            assert_eq!(
+                followed,
+                Followed::Next(Digest::of(expected.as_bytes())),
+                "{variants:?}"
+            );
         }
     }
 
@@ -153,8 +179,14 @@ mod tests {
         let Followed::Complete(chain) = read(&[&index, &image], wanted).unwrap() else {
             panic!("expected a complete chain")
         };
-        assert_eq!((chain.digest(), chain.config().digest), (digest(&index), digest("{}")));
-        assert_eq!((chain.layers()[0].digest, platforms(&index).len()), (digest("layer"), 2));
+        assert_eq!(
+            (chain.digest(), chain.config().digest),
+            (digest(&index), digest("{}"))
+        );
+        assert_eq!(
+            (chain.layers()[0].digest, platforms(&index).len()),
+            (digest("layer"), 2)
+        );
         assert!(matches!(read(&[&image], None), Ok(Followed::Complete(_))));
 
         for wrong in [read(&[&image], wanted), read(&[&index, &index], wanted)] {
@@ -163,9 +195,11 @@ mod tests {
         let leading = |to: &str, arch: &str| json!({"manifests": [described(to, arch)]}).to_string();
         let (alien, outer) = (leading("other", "s390x"), leading(&index, architecture()));
         let outmost = leading(&outer, architecture());
-        for wrong in
-            [read(&[&alien], None), read(&[&"[]".to_owned()], None), read(&[&outmost, &outer, &index], None)]
-        {
+        for wrong in [
+            read(&[&alien], None),
+            read(&[&"[]".to_owned()], None),
+            read(&[&outmost, &outer, &index], None),
+        ] {
             assert!(matches!(wrong, Err(ImageError::Manifest { .. })), "{wrong:?}");
         }
     }

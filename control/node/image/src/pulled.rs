@@ -42,7 +42,9 @@ impl Store {
         let mut seen = BTreeSet::new();
         let mut is_missing = |diff_id: &Digest| seen.insert(*diff_id) && !self.layer(*diff_id).is_complete();
         let found = layers.iter().zip(chain.layers());
-        Ok(found.map(|(diff_id, layer)| is_missing(diff_id).then(|| layer.clone())).collect())
+        Ok(found
+            .map(|(diff_id, layer)| is_missing(diff_id).then(|| layer.clone()))
+            .collect())
     }
 
     /// Streams a layer into an anonymous temporary file. Fails if the layer is larger than `wanted.size` or does not
@@ -50,7 +52,9 @@ impl Store {
     pub fn spool_layer(&self, layer: impl Read, wanted: &Descriptor) -> Result<File, ImageError> {
         let (dir, space) = (self.drafts(), FreeSpace::at(&self.dir)?);
         let mut file = tempfile::tempfile_in(&dir).map_err(ImageError::io("write to", &dir))?;
-        space.take(wanted.size).map_err(ImageError::io("write to", &dir))?;
+        space
+            .take(wanted.size)
+            .map_err(ImageError::io("write to", &dir))?;
         let mut hasher = Hasher::new();
         // Read one extra byte to detect an oversized layer.
         let mut layer = layer.take(wanted.size.saturating_add(1));
@@ -60,19 +64,33 @@ impl Store {
                 Ok(0) => break,
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(source) => return Err(ImageError::Transfer { doing: "read", source }),
+                Err(source) => {
+                    return Err(ImageError::Transfer {
+                        doing: "read",
+                        source,
+                    });
+                }
             };
             length += read as u64;
             hasher.update(&buffer[..read]);
-            let written = space.take(read as u64).and_then(|()| file.write_all(&buffer[..read]));
+            let written = space
+                .take(read as u64)
+                .and_then(|()| file.write_all(&buffer[..read]));
             written.map_err(ImageError::io("write to", &dir))?;
         }
         if length > wanted.size {
-            let reason = format!("a layer is larger than its declared size of {} bytes", wanted.size);
+            let reason = format!(
+                "a layer is larger than its declared size of {} bytes",
+                wanted.size
+            );
             return Err(ImageError::Manifest { reason });
         }
         let (expected, found) = (wanted.digest, hasher.finish());
-        if found == expected { Ok(file) } else { Err(ImageError::Digest { expected, found }) }
+        if found == expected {
+            Ok(file)
+        } else {
+            Err(ImageError::Digest { expected, found })
+        }
     }
 
     /// Stores the layers that a failed pull has downloaded, so that the next attempt skips them. They stay until the next
@@ -92,7 +110,12 @@ impl Store {
     /// Adds a downloaded image to the store. Fails if a digest does not match, a layer is invalid or missing, or the
     /// image cannot be stored.
     pub fn add_pulled(&self, image: PulledImage) -> Result<Loaded, ImageError> {
-        let PulledImage { reference, chain, config, layers } = image;
+        let PulledImage {
+            reference,
+            chain,
+            config,
+            layers,
+        } = image;
         let (expected, id) = (chain.config().digest, Digest::of(&config));
         if id != expected {
             return Err(ImageError::Digest { expected, found: id });
@@ -110,14 +133,28 @@ impl Store {
                 }
             }
         }
-        let tag = if reference.contains('@') { None } else { Some(normalize(&reference)?) };
-        let references: Vec<_> = tag.into_iter().chain([with_digest(&reference, chain.digest())?]).collect();
-        let new = NewImage { id, config, references: references.clone(), chain: Some(chain) };
+        let tag = if reference.contains('@') {
+            None
+        } else {
+            Some(normalize(&reference)?)
+        };
+        let references: Vec<_> = tag
+            .into_iter()
+            .chain([with_digest(&reference, chain.digest())?])
+            .collect();
+        let new = NewImage {
+            id,
+            config,
+            references: references.clone(),
+            chain: Some(chain),
+        };
         writer.commit(&[new])?;
         Ok(Loaded { id, references })
     }
 }
 
 fn layers(config: &[u8], found: usize) -> Result<Vec<Digest>, ImageError> {
-    diff_ids(config, found).map_err(|error| ImageError::Manifest { reason: error.to_string() })
+    diff_ids(config, found).map_err(|error| ImageError::Manifest {
+        reason: error.to_string(),
+    })
 }

@@ -33,10 +33,15 @@ impl Store {
     /// Fails if the image `name` does not exist, or if an earlier save found that one of its layers is corrupt.
     pub fn check_savable(&self, name: &str) -> Result<(), ImageError> {
         let layers = self.document(self.find(name)?)?.rootfs.diff_ids;
-        match layers.into_iter().map(|layer| self.layer(layer)).find(|layer| !layer.is_complete()) {
-            Some(layer) => {
-                Err(ImageError::Damaged { path: layer.0, reason: "its archive is missing".to_owned() })
-            }
+        match layers
+            .into_iter()
+            .map(|layer| self.layer(layer))
+            .find(|layer| !layer.is_complete())
+        {
+            Some(layer) => Err(ImageError::Damaged {
+                path: layer.0,
+                reason: "its archive is missing".to_owned(),
+            }),
             None => Ok(()),
         }
     }
@@ -57,7 +62,12 @@ impl Store {
         }
         for (id, references) in images {
             let config = self.config(id)?;
-            append(&mut archive, &blob_path(id), config.len() as u64, config.as_slice())?;
+            append(
+                &mut archive,
+                &blob_path(id),
+                config.len() as u64,
+                config.as_slice(),
+            )?;
             let layers = self.document(id)?.rootfs.diff_ids;
             for layer in &layers {
                 if written.insert(*layer) {
@@ -65,11 +75,23 @@ impl Store {
                 }
             }
             let layers = layers.into_iter().map(blob_path).collect();
-            items.push(Item { config: blob_path(id), repo_tags: references, layers });
+            items.push(Item {
+                config: blob_path(id),
+                repo_tags: references,
+                layers,
+            });
         }
         let manifest = serde_json::to_vec(&items).map_err(transfer)?;
-        append(&mut archive, "manifest.json", manifest.len() as u64, manifest.as_slice())?;
-        archive.into_inner().and_then(|mut to| to.flush()).map_err(transfer)
+        append(
+            &mut archive,
+            "manifest.json",
+            manifest.len() as u64,
+            manifest.as_slice(),
+        )?;
+        archive
+            .into_inner()
+            .and_then(|mut to| to.flush())
+            .map_err(transfer)
     }
 
     /// Looks up the images in `names`, and returns one entry per image. An entry holds the image's ID and the
@@ -92,8 +114,14 @@ impl Store {
     fn append_layer(&self, archive: &mut tar::Builder<impl Write>, layer: Digest) -> Result<(), ImageError> {
         let dir = self.layer(layer);
         let path = dir.archive();
-        let packed = File::open(&path).and_then(zstd::Decoder::new).map_err(ImageError::io("read", &path))?;
-        let mut content = Hashed { layer: &dir, inner: packed, digest: Hasher::new() };
+        let packed = File::open(&path)
+            .and_then(zstd::Decoder::new)
+            .map_err(ImageError::io("read", &path))?;
+        let mut content = Hashed {
+            layer: &dir,
+            inner: packed,
+            digest: Hasher::new(),
+        };
         append(archive, &blob_path(layer), dir.size()?.archive, &mut content)?;
         if content.digest.finish() == layer {
             return Ok(());
@@ -112,7 +140,12 @@ pub fn manifest_entries(documents: &[String]) -> Result<Vec<u8>, ImageError> {
 
 fn append_manifests(archive: &mut tar::Builder<impl Write>, documents: &[String]) -> Result<(), ImageError> {
     for document in documents.iter().map(String::as_bytes) {
-        append(archive, &blob_path(Digest::of(document)), document.len() as u64, document)?;
+        append(
+            archive,
+            &blob_path(Digest::of(document)),
+            document.len() as u64,
+            document,
+        )?;
     }
     Ok(())
 }
@@ -126,8 +159,10 @@ struct Hashed<'a, R> {
 
 impl<R: Read> Read for Hashed<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read =
-            self.inner.read(buffer).map_err(|error| io::Error::other(self.layer.archive_error(error)))?;
+        let read = self
+            .inner
+            .read(buffer)
+            .map_err(|error| io::Error::other(self.layer.archive_error(error)))?;
         self.digest.update(&buffer[..read]);
         Ok(read)
     }
@@ -146,6 +181,8 @@ fn append(
 }
 
 fn transfer(error: impl Into<io::Error>) -> ImageError {
-    ImageError::from_wrapped(error.into())
-        .unwrap_or_else(|source| ImageError::Transfer { doing: "write", source })
+    ImageError::from_wrapped(error.into()).unwrap_or_else(|source| ImageError::Transfer {
+        doing: "write",
+        source,
+    })
 }

@@ -115,12 +115,18 @@ impl Store {
     /// from the registry.
     pub fn manifests(&self, name: &str) -> Result<Vec<String>, ImageError> {
         let digest = digest_of(name).and_then(|digest| digest.parse().ok());
-        let Some(path) = digest.map(|digest| self.manifests_file(digest)).filter(|path| path.exists()) else {
+        let Some(path) = digest
+            .map(|digest| self.manifests_file(digest))
+            .filter(|path| path.exists())
+        else {
             return Ok(Vec::new());
         };
         let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
         serde_json::from_slice(&text).or_else(|error| {
-            let error = ImageError::Damaged { path: path.clone(), reason: error.to_string() };
+            let error = ImageError::Damaged {
+                path: path.clone(),
+                reason: error.to_string(),
+            };
             move_aside(&path, &error).map_err(ImageError::io("rename", path))?;
             Ok(Vec::new())
         })
@@ -146,7 +152,11 @@ impl Store {
                     serde_json::from_str::<References>(&format!("{{{}}}", line.trim_end_matches(','))).ok()
                 };
                 Ok((
-                    String::from_utf8_lossy(&text).lines().filter_map(entry).flatten().collect(),
+                    String::from_utf8_lossy(&text)
+                        .lines()
+                        .filter_map(entry)
+                        .flatten()
+                        .collect(),
                     Some(error),
                 ))
             }
@@ -166,7 +176,10 @@ impl Store {
         match fs::read(&path) {
             Ok(config) if Digest::of(&config) == id => return Ok(config),
             Ok(_) => {
-                let error = ImageError::Damaged { path, reason: "digest mismatch".to_owned() };
+                let error = ImageError::Damaged {
+                    path,
+                    reason: "digest mismatch".to_owned(),
+                };
                 tracing::error!(%error, "ignoring a corrupt image");
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -190,12 +203,17 @@ impl Store {
     pub fn find(&self, name: &str) -> Result<Digest, ImageError> {
         if let Some((_, digest)) = name.split_once('@') {
             let references = self.references()?;
-            let called = references.iter().find(|(reference, _)| digest_of(reference) == Some(digest));
+            let called = references
+                .iter()
+                .find(|(reference, _)| digest_of(reference) == Some(digest));
             return called.map_or_else(|| self.find_by_id(digest), |(_, id)| Ok(*id));
         }
         let reference = normalize(name).ok();
-        let named = reference
-            .and_then(|reference| self.references().map(|all| all.get(&reference).copied()).transpose());
+        let named = reference.and_then(|reference| {
+            self.references()
+                .map(|all| all.get(&reference).copied())
+                .transpose()
+        });
         match named {
             Some(found) => found,
             None => self.find_by_id(name),
@@ -205,9 +223,17 @@ impl Store {
     fn find_by_id(&self, name: &str) -> Result<Digest, ImageError> {
         let digits = name.strip_prefix("sha256:").unwrap_or(name);
         let begins = |id: &Digest| !digits.is_empty() && id.hex().starts_with(digits);
-        match self.ids()?.into_iter().filter(begins).collect::<Vec<_>>().as_slice() {
+        match self
+            .ids()?
+            .into_iter()
+            .filter(begins)
+            .collect::<Vec<_>>()
+            .as_slice()
+        {
             [id] => Ok(*id),
-            _ => Err(ImageError::NoSuchImage { name: name.to_owned() }),
+            _ => Err(ImageError::NoSuchImage {
+                name: name.to_owned(),
+            }),
         }
     }
 
@@ -227,7 +253,12 @@ impl Store {
         // each layer. The merged tree stays the same, because the topmost occurrence overrides every file and whiteout
         // of the lower ones.
         let mut seen = BTreeSet::new();
-        let distinct = document.rootfs.diff_ids.into_iter().rev().filter(|layer| seen.insert(*layer));
+        let distinct = document
+            .rootfs
+            .diff_ids
+            .into_iter()
+            .rev()
+            .filter(|layer| seen.insert(*layer));
         let mut layers: Vec<_> = distinct.map(|layer| self.layer(layer).tree()).collect();
         // Use an empty directory for an image without layers, because overlayfs needs at least one lower directory.
         if layers.is_empty() {
@@ -235,7 +266,11 @@ impl Store {
             fs::create_dir_all(&empty).map_err(ImageError::io("create", &empty))?;
             layers.push(empty);
         }
-        Ok(Image { id, layers, config: document.config })
+        Ok(Image {
+            id,
+            layers,
+            config: document.config,
+        })
     }
 
     /// Returns all images, newest first. Corrupt images are skipped.
@@ -259,8 +294,10 @@ impl Store {
         // A layer whose size is unknown counts as empty, because the image can still run.
         let size = |layer| self.layer(layer).size().map_or(0, |size| size.files);
         let layers: Vec<_> = layers.map(|layer| (*layer, size(*layer))).collect();
-        let named =
-            references.iter().filter(|(_, named)| **named == id).map(|(reference, _)| reference.clone());
+        let named = references
+            .iter()
+            .filter(|(_, named)| **named == id)
+            .map(|(reference, _)| reference.clone());
         let (digests, references) = named.partition(|reference| digest_of(reference).is_some());
         Ok(Summary {
             id,
@@ -282,14 +319,19 @@ impl Store {
             path: self.config_file(id),
             reason: error.to_string(),
         };
-        Ok(Details { summary, document: serde_json::from_slice(&self.config(id)?).map_err(damaged)? })
+        Ok(Details {
+            summary,
+            document: serde_json::from_slice(&self.config(id)?).map_err(damaged)?,
+        })
     }
 }
 
 /// Normalizes a reference by adding the default tag and removing the Docker Hub prefix. Fails if the reference is
 /// invalid.
 pub fn normalize(reference: &str) -> Result<String, ImageError> {
-    Ok(mesh_core::image::normalize(mesh_core::image::familiar(reference))?)
+    Ok(mesh_model::image::normalize(mesh_model::image::familiar(
+        reference,
+    ))?)
 }
 
 /// Normalizes a reference that a user assigns to an image. Fails if it is invalid or has a digest, which only a
@@ -297,7 +339,7 @@ pub fn normalize(reference: &str) -> Result<String, ImageError> {
 pub fn new_reference(reference: &str) -> Result<String, ImageError> {
     let reference = normalize(reference)?;
     match digest_of(&reference) {
-        Some(_) => Err(mesh_core::image::ImageError { text: reference }.into()),
+        Some(_) => Err(mesh_model::image::ImageError { text: reference }.into()),
         None => Ok(reference),
     }
 }
@@ -319,5 +361,7 @@ pub fn with_digest(reference: &str, digest: Digest) -> Result<String, ImageError
 pub fn file_names(dir: &Path) -> Result<Vec<String>, ImageError> {
     let entries = fs::read_dir(dir).map_err(ImageError::io("list", dir))?;
     let names = entries.map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()));
-    names.collect::<io::Result<_>>().map_err(ImageError::io("list", dir))
+    names
+        .collect::<io::Result<_>>()
+        .map_err(ImageError::io("list", dir))
 }

@@ -97,7 +97,11 @@ impl Store {
 
     fn lock_file(&self, name: &str) -> Result<(PathBuf, File), ImageError> {
         let path = self.dir.join(name);
-        let opened = File::options().create(true).truncate(false).write(true).open(&path);
+        let opened = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path);
         let lock = opened.map_err(ImageError::io("open", &path))?;
         Ok((path, lock))
     }
@@ -110,7 +114,12 @@ impl Store {
     }
 
     fn writer(&self, lock: File) -> Result<Writer, ImageError> {
-        let mut writer = Writer { store: self.clone(), layers: BTreeMap::new(), drafts: 0, _lock: lock };
+        let mut writer = Writer {
+            store: self.clone(),
+            layers: BTreeMap::new(),
+            drafts: 0,
+            _lock: lock,
+        };
         writer.clear_drafts()?;
         writer.repair_references()?;
         Ok(writer)
@@ -129,7 +138,11 @@ impl Writer {
         let drafts = self.store.drafts();
         for name in file_names(&drafts)? {
             let path = drafts.join(name);
-            match if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
+            match if path.is_dir() {
+                fs::remove_dir_all(&path)
+            } else {
+                fs::remove_file(&path)
+            } {
                 // Ignore a file that has already been deleted. Other processes create temporary copies of image
                 // archives in this directory, and may delete those copies at any time.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -141,7 +154,9 @@ impl Writer {
 
     /// If the references file is corrupt, moves it aside and writes the readable entries to a new file.
     fn repair_references(&mut self) -> Result<(), ImageError> {
-        let (references, Some(error)) = self.store.read_references()? else { return Ok(()) };
+        let (references, Some(error)) = self.store.read_references()? else {
+            return Ok(());
+        };
         let path = self.store.references_file();
         let problem = format!(
             "{error}; kept {} image names; find the images that lost their names with `meshctl image ls`, and run \
@@ -183,13 +198,18 @@ impl Writer {
     /// as `app:1`. In this order, a crash cannot expose an incomplete image.
     pub(crate) fn commit(&mut self, images: &[NewImage]) -> Result<(), ImageError> {
         let dir = &self.store.dir;
-        File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)).map_err(ImageError::io("sync", dir))?;
+        File::open(dir)
+            .and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
+            .map_err(ImageError::io("sync", dir))?;
         for (diff_id, draft) in std::mem::take(&mut self.layers) {
             let layer = self.store.layer(diff_id);
             // If the layer already exists, only its archive is missing. Add the archive and keep the unpacked files,
             // which tasks may have mounted.
-            let (from, to) =
-                if layer.0.exists() { (draft.archive(), layer.archive()) } else { (draft.0, layer.0) };
+            let (from, to) = if layer.0.exists() {
+                (draft.archive(), layer.archive())
+            } else {
+                (draft.0, layer.0)
+            };
             fs::rename(from, &to).map_err(ImageError::io("create", to))?;
         }
         for image in images {
@@ -202,7 +222,12 @@ impl Writer {
         }
         let mut references = self.store.references()?;
         for image in images {
-            references.extend(image.references.iter().map(|reference| (reference.clone(), image.id)));
+            references.extend(
+                image
+                    .references
+                    .iter()
+                    .map(|reference| (reference.clone(), image.id)),
+            );
         }
         self.write_references(&references)
     }
@@ -228,9 +253,14 @@ impl Writer {
     pub fn remove(&mut self, name: &str, force: bool, in_use: &InUse) -> Result<Removed, ImageError> {
         let id = self.store.find(name)?;
         let mut references = self.store.references()?;
-        let reference = normalize(name).ok().filter(|reference| references.contains_key(reference));
-        let of_image: Vec<_> =
-            references.iter().filter(|(_, of)| **of == id).map(|(name, _)| name.clone()).collect();
+        let reference = normalize(name)
+            .ok()
+            .filter(|reference| references.contains_key(reference));
+        let of_image: Vec<_> = references
+            .iter()
+            .filter(|(_, of)| **of == id)
+            .map(|(name, _)| name.clone())
+            .collect();
         let tags = of_image.iter().filter(|name| digest_of(name).is_none()).count();
         let gone = match reference {
             // If `reference` is the image's only reference or the image's last tag, remove all references to the image.
@@ -254,7 +284,9 @@ impl Writer {
         references.retain(|reference, _| !gone.contains(reference));
         self.write_references(&references)?;
         let mut removed = Removed::default();
-        removed.removals.extend(gone.iter().cloned().map(Removal::Untagged));
+        removed
+            .removals
+            .extend(gone.iter().cloned().map(Removal::Untagged));
         if gone.len() == of_image.len() && !in_use.contains_key(&id) {
             self.delete(id, &mut removed)?;
             removed.reclaimed = self.collect(Some(in_use))?;
@@ -273,12 +305,17 @@ impl Writer {
         let mut references = self.store.references()?;
         let mut removed = Removed::default();
         for id in self.store.ids()? {
-            let named = references.iter().any(|(name, of)| *of == id && digest_of(name).is_none());
+            let named = references
+                .iter()
+                .any(|(name, of)| *of == id && digest_of(name).is_none());
             let is_corrupt = || matches!(self.store.config(id), Err(ImageError::NoSuchImage { .. }));
             if in_use.contains_key(&id) || (named && !all && !is_corrupt()) {
                 continue;
             }
-            let gone = references.iter().filter(|(_, of)| **of == id).map(|(name, _)| name.clone());
+            let gone = references
+                .iter()
+                .filter(|(_, of)| **of == id)
+                .map(|(name, _)| name.clone());
             removed.removals.extend(gone.map(Removal::Untagged));
             references.retain(|_, of| *of != id);
             self.write_references(&references)?;
@@ -351,17 +388,29 @@ impl Writer {
 }
 
 fn check_unused(id: Digest, reference: Option<&str>, in_use: &InUse) -> Result<(), ImageError> {
-    let Some(user) = in_use.get(&id) else { return Ok(()) };
+    let Some(user) = in_use.get(&id) else {
+        return Ok(());
+    };
     if let Some(reference) = reference {
         let reason = format!("container {user} is using its referenced image {}", short(id));
-        return Err(conflict("remove repository reference", format!("{reference:?}"), "must force", reason));
+        return Err(conflict(
+            "remove repository reference",
+            format!("{reference:?}"),
+            "must force",
+            reason,
+        ));
     }
     let reason = format!("image is being used by running container {user}");
     Err(conflict("delete", short(id), "cannot be forced", reason))
 }
 
 fn conflict(doing: &'static str, name: String, remedy: &'static str, reason: String) -> ImageError {
-    ImageError::Conflict { doing, name, remedy, reason }
+    ImageError::Conflict {
+        doing,
+        name,
+        remedy,
+        reason,
+    }
 }
 
 fn short(id: Digest) -> String {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mesh_core::runtime_support::{Feature, RuntimeSupport};
+use mesh_model::runtime_support::{Feature, RuntimeSupport};
 
 use crate::blocking::blocking;
 use crate::docker::{self, DockerConfig, DockerImages, DockerRuntime, DockerVolumes};
@@ -69,10 +69,17 @@ impl RuntimeConfig {
             return docker::support::query(config).await;
         }
         let mut log_drivers = vec!["json-file", "local", "none", "syslog"];
-        log_drivers.extend(Path::new("/run/systemd/journal/socket").exists().then_some("journald"));
+        log_drivers.extend(
+            Path::new("/run/systemd/journal/socket")
+                .exists()
+                .then_some("journald"),
+        );
         let apparmor =
             std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|on| on.starts_with(b"Y"));
-        let features = [(Feature::ExtendedLogOptions, false), (Feature::AppArmor, apparmor)];
+        let features = [
+            (Feature::ExtendedLogOptions, false),
+            (Feature::AppArmor, apparmor),
+        ];
         Ok(RuntimeSupport::new(&log_drivers, &["local"], &features))
     }
 

@@ -1,13 +1,13 @@
 //! Container lifecycle events for `docker events`, with a history of the most recent events.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use mesh_core::object::Health;
-use mesh_core::time::Timestamp;
+use mesh_model::object::Health;
+use mesh_model::time::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use crate::mutex::locked;
 use crate::native::clock::now;
 use crate::task::{PreparedTask, TaskLaunch};
 
@@ -70,7 +70,10 @@ pub struct ContainerEvents {
 
 impl Default for ContainerEvents {
     fn default() -> Self {
-        Self { history: Arc::default(), subscribers: broadcast::channel(HISTORY_LEN).0 }
+        Self {
+            history: Arc::default(),
+            subscribers: broadcast::channel(HISTORY_LEN).0,
+        }
     }
 }
 
@@ -78,7 +81,7 @@ impl ContainerEvents {
     /// Adds an event to the history and sends it to all subscribers.
     pub fn emit(&self, action: ContainerAction, launch: &TaskLaunch, prepared: &PreparedTask) {
         let event = Arc::new(ContainerEvent::new(action, launch, prepared));
-        let mut history = locked(&self.history);
+        let mut history = self.history.lock();
         if history.len() >= HISTORY_LEN {
             history.pop_front();
         }
@@ -89,7 +92,7 @@ impl ContainerEvents {
 
     /// Returns the history and a receiver for later events. No event is missed or duplicated between the two.
     pub fn follow(&self) -> (Vec<Arc<ContainerEvent>>, broadcast::Receiver<Arc<ContainerEvent>>) {
-        let history = locked(&self.history);
+        let history = self.history.lock();
         (history.iter().cloned().collect(), self.subscribers.subscribe())
     }
 }

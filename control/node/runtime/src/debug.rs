@@ -1,7 +1,7 @@
 //! Debug containers, which share the network and PID namespaces of a running task.
 //!
 //! A debug container is a standalone container whose main process is idle. The user's command runs in it as an exec
-//! command, so both runtimes provide its streams and terminal. The API server's `docker/containers/debug.rs` decides
+//! command, so both runtimes provide its streams and terminal. `exec/debug.rs` in `mesh-node-service` decides
 //! when a container starts and ends.
 
 pub(crate) mod helper;
@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::spec::{ContainerOptions, HealthConfig, HealthTest, Resources};
+use mesh_model::id::TaskId;
+use mesh_model::spec::{ContainerOptions, HealthConfig, HealthTest, Resources};
 
 use crate::error::{Origin, RuntimeError};
 use crate::exec::{ExecCommand, ExecSession};
@@ -45,8 +45,15 @@ pub async fn start(
         );
         return Err(RuntimeError::start(Origin::Task, message));
     }
-    let exited = || RuntimeError::start(Origin::Task, format!("task {} is not running", target.launch.name));
-    let RunState::Running { pid } = target.state else { return Err(exited()) };
+    let exited = || {
+        RuntimeError::start(
+            Origin::Task,
+            format!("task {} is not running", target.launch.name),
+        )
+    };
+    let RunState::Running { pid } = target.state else {
+        return Err(exited());
+    };
     let process = ProcessIdentity::of(pid).map_err(|_| exited())?;
     let prepared = runtime.prepare(&launch(id, &target.launch, pid, image)).await?;
     netns::share(&target.prepared.netns, &prepared.netns)?;
@@ -56,22 +63,31 @@ pub async fn start(
         .open()
         .map_err(RuntimeError::io("open a pidfd for task", &target.launch.name))?
         .ok_or_else(exited)?;
-    command.argv.splice(..0, [HELPER_PATH, "debug"].map(str::to_owned));
+    command
+        .argv
+        .splice(..0, [HELPER_PATH, "debug"].map(str::to_owned));
     runtime.exec(&id, &command).await
 }
 
 /// Returns whether a task would gain access to its node by tracing runc, which enters the task's PID namespace while it
 /// still has the node's root directory. A privileged task has that access anyway.
 fn could_escape(options: &ContainerOptions) -> bool {
-    let can_trace =
-        |name: &String| matches!(name.to_uppercase().trim_start_matches("CAP_"), "ALL" | "SYS_PTRACE");
+    let can_trace = |name: &String| {
+        matches!(
+            name.to_uppercase().trim_start_matches("CAP_"),
+            "ALL" | "SYS_PTRACE"
+        )
+    };
     !options.privileged && options.capability_add.iter().any(can_trace)
 }
 
 /// Returns the definition of a debug container. The container resolves names like `target`, but gets none of its
 /// mounts, secrets or capabilities.
 fn launch(id: TaskId, target: &TaskLaunch, pid: u32, image: String) -> TaskLaunch {
-    let mut resources = Resources { pids_limit: PROCESSES_MAX, ..Resources::default() };
+    let mut resources = Resources {
+        pids_limit: PROCESSES_MAX,
+        ..Resources::default()
+    };
     resources.limits.memory_bytes = MEMORY_BYTES_MAX;
     // Opening `/proc/1/root` needs ptrace access to the task (proc(5)). AppArmor grants it only within one profile.
     let mut options = ContainerOptions {
@@ -84,7 +100,10 @@ fn launch(id: TaskId, target: &TaskLaunch, pid: u32, image: String) -> TaskLaunc
     let debugs = Some(DebugTarget { task: target.id, pid });
     TaskLaunch {
         id,
-        name: format!("debug-{}.{id}", target.name.trim_end_matches(&format!(".{}", target.id))),
+        name: format!(
+            "debug-{}.{id}",
+            target.name.trim_end_matches(&format!(".{}", target.id))
+        ),
         image,
         command: [HELPER_PATH, "debug"].map(str::to_owned).into(),
         args: Vec::new(),
@@ -97,11 +116,17 @@ fn launch(id: TaskId, target: &TaskLaunch, pid: u32, image: String) -> TaskLaunc
         stop_signal: Some(nix::libc::SIGTERM),
         stop_grace_period: STOP_GRACE_PERIOD,
         read_only: false,
-        health: HealthConfig { test: HealthTest::Disabled, ..HealthConfig::default() },
+        health: HealthConfig {
+            test: HealthTest::Disabled,
+            ..HealthConfig::default()
+        },
         options,
         networks: Vec::new(),
         host_ports: Vec::new(),
-        standalone: Some(Standalone { debugs, ..Standalone::default() }),
+        standalone: Some(Standalone {
+            debugs,
+            ..Standalone::default()
+        }),
         stamps: BTreeMap::new(),
         volume_creator: None,
         files: Vec::new(),
@@ -114,7 +139,9 @@ pub async fn remove(runtime: Arc<dyn Runtime>, id: TaskId) {
     // Stopping the container first lets the helper reap the command's processes.
     let _missing = runtime.stop(&id).await;
     for _ in 0..REMOVE_ATTEMPTS {
-        let Err(error) = runtime.remove(&id).await else { return };
+        let Err(error) = runtime.remove(&id).await else {
+            return;
+        };
         tracing::warn!(container = %id, %error, "failed to remove a debug container");
         tokio::time::sleep(REMOVE_RETRY_DELAY).await;
     }
@@ -122,7 +149,12 @@ pub async fn remove(runtime: Arc<dyn Runtime>, id: TaskId) {
 
 /// Starts removing all debug containers. meshd calls this at startup, because no session survives a restart.
 pub async fn remove_all(runtime: &Arc<dyn Runtime>) {
-    for task in runtime.list().await.iter().filter(|task| task.launch.debug_target().is_some()) {
+    for task in runtime
+        .list()
+        .await
+        .iter()
+        .filter(|task| task.launch.debug_target().is_some())
+    {
         tokio::spawn(remove(Arc::clone(runtime), task.launch.id));
     }
 }

@@ -34,15 +34,16 @@ pub(crate) mod support;
 mod task_dir;
 mod volumes;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bollard::Docker;
 use bollard::query_parameters::TopOptions;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
+use procfs::process::MountInfo;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
@@ -62,13 +63,14 @@ use crate::health::{Probe, ProbeOutcome, http};
 use crate::images::transfer::Receiver;
 use crate::limiter::Limiter;
 use crate::logs::{LogQuery, LogStream, TaskLog};
-use crate::native::cgroup::TaskCgroup;
+use crate::native::cgroup::{Hierarchies, TaskCgroup};
 use crate::native::health_checks::{collect, outcome_of, supervised_command};
 use crate::native::image::ImageStore;
 use crate::native::log_store::LogStore;
 use crate::native::usage;
 use crate::runtime::Runtime;
 use crate::sockets::Connections;
+use crate::starvation::TaskCounters;
 use crate::task::{ExistingTask, PreparedTask, RuntimeEvent, TaskLaunch};
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
@@ -115,7 +117,10 @@ impl TaskEntry {
     /// Sends a signal to the task's main process, if that is still running.
     fn signal(&self, signal: i32) -> Result<(), RuntimeError> {
         let task = self.record.launch.id;
-        self.record.process.signal(signal).map_err(RuntimeError::io("signal", format!("task {task}")))
+        self.record
+            .process
+            .signal(signal)
+            .map_err(RuntimeError::io("signal", format!("task {task}")))
     }
 }
 
@@ -125,7 +130,11 @@ impl DockerRuntime {
     /// Succeeds even if the engine is unreachable. Fails if the runtime's directories or state files cannot be
     /// accessed.
     pub async fn open(config: DockerConfig) -> Result<Self, RuntimeError> {
-        for dir in [&config.shared_dir, &config.data_dir, &config.run_dir.join("netns")] {
+        for dir in [
+            &config.shared_dir,
+            &config.data_dir,
+            &config.run_dir.join("netns"),
+        ] {
             create_private_dir(dir)?;
         }
         remove_dir_all(&config.received())?;
@@ -159,14 +168,26 @@ impl DockerRuntime {
     ) -> Result<ProbeOutcome, RuntimeError> {
         let argv = supervised_command(probe, limit);
         let begun = Instant::now();
-        let Ok(done) = timeout(limit + EXEC_GRACE, run(&self.inner.engine, entry.container(), argv)).await
+        let Ok(done) = timeout(
+            limit + EXEC_GRACE,
+            run(&self.inner.engine, entry.container(), argv),
+        )
+        .await
         else {
             let reason = "the Docker Engine did not finish the health check in time".to_owned();
-            return Err(RuntimeError::Engine { status: 504, reason, origin: Origin::Node });
+            return Err(RuntimeError::Engine {
+                status: 504,
+                reason,
+                origin: Origin::Node,
+            });
         };
         // Attribute any error from the Docker Engine to the node, not to the task. If the task is at fault, the health
         // check command reports that in its exit status and output. Both are checked below.
-        let node_error = |reason| RuntimeError::Engine { status: 500, reason, origin: Origin::Node };
+        let node_error = |reason| RuntimeError::Engine {
+            status: 500,
+            reason,
+            origin: Origin::Node,
+        };
         let (code, output) = done.map_err(|error| match error {
             RuntimeError::Engine { reason, .. } => node_error(reason),
             other => other,
@@ -175,7 +196,11 @@ impl DockerRuntime {
             let pid = entry.record.process.pid;
             let exhausted = move || Ok(usage::pids_exhausted(&TaskCgroup::of_process(pid)?, EXEC_PIDS));
             let is_unhealthy = blocking(exhausted).await?;
-            return if is_unhealthy { Ok(ProbeOutcome::unhealthy(output)) } else { Err(node_error(output)) };
+            return if is_unhealthy {
+                Ok(ProbeOutcome::unhealthy(output))
+            } else {
+                Err(node_error(output))
+            };
         }
         if code == i32::from(gate::TIMED_OUT) && begun.elapsed() >= limit {
             return Ok(ProbeOutcome::timed_out(limit));
@@ -197,7 +222,10 @@ pub(crate) async fn destroy_tasks(config: &DockerConfig) -> Result<Vec<RuntimeEr
 
 /// Runs a command in a container and returns its exit status and the first part of its output.
 async fn run(engine: &Engine, container: &str, argv: Vec<String>) -> Result<(i32, String), RuntimeError> {
-    let command = ExecCommand { argv, ..ExecCommand::default() };
+    let command = ExecCommand {
+        argv,
+        ..ExecCommand::default()
+    };
     collect(exec::start(engine, container, &command).await?).await
 }
 
@@ -206,11 +234,20 @@ async fn run(engine: &Engine, container: &str, argv: Vec<String>) -> Result<(i32
 async fn start(inner: Arc<Inner>, task: TaskId) -> Result<u32, RuntimeError> {
     let entry = inner.tasks.prepared(task)?;
     let (process, dir) = (entry.record.process, inner.task_dir(task));
-    if process.open().map_err(RuntimeError::io("open a pidfd for task", dir.path()))?.is_none() {
+    if process
+        .open()
+        .map_err(RuntimeError::io("open a pidfd for task", dir.path()))?
+        .is_none()
+    {
         return Err(provisioner::early_exit_error());
     }
     Marks::new(&inner.config.data_dir).check(&entry.record.launch)?;
-    check_stamps(&DockerVolumes::new(&inner.config), &entry.record.launch, Stage::Start).await?;
+    check_stamps(
+        &DockerVolumes::new(&inner.config),
+        &entry.record.launch,
+        Stage::Start,
+    )
+    .await?;
     dir.write_started()?;
     release::release(dir.path()).await?;
     inner.tasks.set_running(&entry, process.pid);
@@ -248,11 +285,17 @@ impl Runtime for DockerRuntime {
             }
             Ok(inner.tasks.add(record?).record.prepared.clone())
         };
-        self.inner.tasks.exclusive(task, self.inner.starts.clone().run(Box::pin(prepare))).await
+        self.inner
+            .tasks
+            .exclusive(task, self.inner.starts.clone().run(Box::pin(prepare)))
+            .await
     }
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {
-        self.inner.tasks.exclusive(*task, start(Arc::clone(&self.inner), *task)).await
+        self.inner
+            .tasks
+            .exclusive(*task, start(Arc::clone(&self.inner), *task))
+            .await
     }
 
     async fn probe(
@@ -274,7 +317,9 @@ impl Runtime for DockerRuntime {
 
     async fn processes(&self, task: &TaskId, options: &str) -> Result<ProcessTable, RuntimeError> {
         let entry = self.inner.tasks.running(*task)?;
-        let options = TopOptions { ps_args: options.to_owned() };
+        let options = TopOptions {
+            ps_args: options.to_owned(),
+        };
         let request = async |docker: Docker| docker.top_processes(entry.container(), Some(options)).await;
         let found = self.inner.engine.call(request).await?;
         Ok(ProcessTable {
@@ -289,20 +334,46 @@ impl Runtime for DockerRuntime {
         usage::read(&entry.record.prepared.netns, move || TaskCgroup::of_process(pid)).await
     }
 
+    async fn counters(&self) -> BTreeMap<TaskId, TaskCounters> {
+        let running = self.inner.tasks.all_running();
+        let read = move || {
+            let hierarchies = Hierarchies::read()?;
+            let of_task = |entry: &Arc<TaskEntry>| {
+                let cgroup = hierarchies.of_process(entry.record.process.pid).ok()?;
+                Some((
+                    entry.record.launch.id,
+                    usage::counters(&entry.record.launch, &cgroup),
+                ))
+            };
+            Ok(running.iter().filter_map(of_task).collect())
+        };
+        blocking(read).await.unwrap_or_default()
+    }
+
     async fn writable_layer(&self, task: &TaskId) -> Option<PathBuf> {
         // Read the container's mount table, because the engine reports no directory with the containerd image store.
         let pid = self.inner.tasks.running(*task).ok()?.record.process.pid;
         let mounts = tokio::fs::read(format!("/proc/{pid}/mountinfo")).await.ok()?;
         let mounts = String::from_utf8_lossy(&mounts);
-        let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
-        let upper =
-            root.rsplit(' ').next()?.split(',').find_map(|option| option.strip_prefix("upperdir="))?;
-        let upper = mesh_archive::tree::unescape_mount_point(upper);
+        let root = mounts
+            .lines()
+            .filter_map(|line| MountInfo::from_line(line).ok())
+            .find(|mount| mount.mount_point == Path::new("/"))?;
+        let upper = mesh_archive::tree::unescape_mount_point(root.super_options.get("upperdir")?.as_deref()?);
         if upper.is_absolute() {
             return Some(upper);
         }
         // The `overlay2` driver uses relative paths for an image with many layers.
-        Some(self.inner.engine.settings().await.ok()?.root_dir.join("overlay2").join(upper))
+        Some(
+            self.inner
+                .engine
+                .settings()
+                .await
+                .ok()?
+                .root_dir
+                .join("overlay2")
+                .join(upper),
+        )
     }
 
     async fn stat(&self, task: &TaskId, path: &str) -> Result<FileInfo, RuntimeError> {
@@ -319,17 +390,33 @@ impl Runtime for DockerRuntime {
         target: &CopyTarget,
         archive: Receiver,
     ) -> Result<(), RuntimeError> {
-        copy::write(&self.inner.engine, self.inner.tasks.running(*task)?.container(), target, archive).await
+        copy::write(
+            &self.inner.engine,
+            self.inner.tasks.running(*task)?.container(),
+            target,
+            archive,
+        )
+        .await
     }
 
     async fn exec(&self, task: &TaskId, command: &ExecCommand) -> Result<ExecSession, RuntimeError> {
-        exec::start(&self.inner.engine, self.inner.tasks.running(*task)?.container(), command).await
+        exec::start(
+            &self.inner.engine,
+            self.inner.tasks.running(*task)?.container(),
+            command,
+        )
+        .await
     }
 
     async fn logs(&self, task: &TaskId, query: LogQuery) -> Result<LogStream, RuntimeError> {
         let dir = self.inner.logs.of(*task);
         if let Ok(entry) = self.inner.tasks.get(*task) {
-            return Ok(logs::read(self.inner.engine.clone(), entry.container().to_owned(), Some(dir), query));
+            return Ok(logs::read(
+                self.inner.engine.clone(),
+                entry.container().to_owned(),
+                Some(dir),
+                query,
+            ));
         }
         if !dir.exists() {
             return Err(RuntimeError::NoSuchTask { task: *task });
@@ -347,7 +434,11 @@ impl Runtime for DockerRuntime {
 
     async fn stop(&self, task: &TaskId) -> Result<Option<i32>, RuntimeError> {
         let (entry, dir) = (self.inner.tasks.get(*task)?, self.inner.task_dir(*task));
-        entry.stop(dir.path(), entry.record.stop_signal, |signal| entry.signal(signal)).await
+        entry
+            .stop(dir.path(), entry.record.stop_signal, |signal| {
+                entry.signal(signal)
+            })
+            .await
     }
 
     async fn announce_interruption(&self, task: &TaskId) {
@@ -359,6 +450,9 @@ impl Runtime for DockerRuntime {
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
         let remove = async move { inner.remove(task).await.map(|()| inner.tasks.remove(task)) };
-        self.inner.tasks.exclusive(task, self.inner.removals.clone().run(Box::pin(remove))).await
+        self.inner
+            .tasks
+            .exclusive(task, self.inner.removals.clone().run(Box::pin(remove)))
+            .await
     }
 }

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use mesh_core::id::TaskId;
 use mesh_image::ImageError;
 use mesh_image::registry::RegistryError;
+use mesh_model::id::TaskId;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -99,8 +99,8 @@ pub enum RuntimeError {
     /// The managers expected the current copy of a volume on this node, but the node does not have it.
     #[error("this node does not have the current copy of volume {name}; see `meshctl volume ls --cluster`")]
     NoCurrentCopy { name: String },
-    /// A volume cannot be moved, backed up or restored.
-    #[error("volume {name}: {reason}")]
+    /// A volume or a directory cannot be moved, backed up or restored.
+    #[error("{} {name}: {reason}", if name.starts_with('/') { "directory" } else { "volume" })]
     VolumeTransfer { name: String, reason: String },
     /// The runtime has no such task.
     #[error("no such task: {task}")]
@@ -164,11 +164,19 @@ pub enum RuntimeError {
     #[error("{path} has format version {found}, but this meshd needs version {expected}; use the meshd release \
          that wrote the file, or run `rm '{path}'` and `systemctl restart meshd` to remove the task",
          path = path.display())]
-    Format { path: PathBuf, found: u32, expected: u32 },
+    Format {
+        path: PathBuf,
+        found: u32,
+        expected: u32,
+    },
     /// A volume cannot be mounted, because the record that holds its driver options is corrupt.
     #[error("{} is corrupt ({reason}), but the volume's data is intact; run `meshctl volume create {name}` on \
          this node to write the file again, and add the volume's original --opt and --label flags", path.display())]
-    CorruptVolume { name: String, path: PathBuf, reason: String },
+    CorruptVolume {
+        name: String,
+        path: PathBuf,
+        reason: String,
+    },
     /// A task still has processes after SIGKILL.
     #[error("task {task} still has processes {seconds} s after SIGKILL")]
     Unkillable {
@@ -192,12 +200,19 @@ impl RuntimeError {
         path: impl Into<PathBuf>,
     ) -> impl FnOnce(E) -> Self {
         let path = path.into();
-        move |source| Self::Io { doing, path, source: source.into() }
+        move |source| Self::Io {
+            doing,
+            path,
+            source: source.into(),
+        }
     }
 
     /// Returns the error for a process that could not be started.
     pub(crate) fn start(origin: Origin, reason: impl Into<String>) -> Self {
-        Self::Start(StartFailure { origin, reason: reason.into() })
+        Self::Start(StartFailure {
+            origin,
+            reason: reason.into(),
+        })
     }
 
     /// Returns a function that converts an I/O error into a `RuntimeError`. Use this for operations that depend on the
@@ -268,7 +283,12 @@ impl RuntimeError {
 /// Describes a failed pull. Suggests loading the image only if the registry may never supply it.
 fn unavailable(image: &str, error: &RegistryError) -> String {
     let is_private = matches!(error, RegistryError::Denied { .. }) && !may_be_local(image, error);
-    if is_private || matches!(error, RegistryError::Limited { .. } | RegistryError::Refused { .. }) {
+    if is_private
+        || matches!(
+            error,
+            RegistryError::Limited { .. } | RegistryError::Refused { .. }
+        )
+    {
         return format!("cannot pull image {image}: {error}");
     }
     format!(
@@ -316,7 +336,10 @@ impl From<RuntimeError> for StartFailure {
     fn from(error: RuntimeError) -> Self {
         match error {
             RuntimeError::Start(failure) => failure,
-            other => Self { origin: other.origin(), reason: other.to_string() },
+            other => Self {
+                origin: other.origin(),
+                reason: other.to_string(),
+            },
         }
     }
 }
@@ -328,24 +351,49 @@ mod tests {
     #[test]
     fn resource_exhaustion_is_classified_as_node_error() {
         let of = |errno: Errno| Origin::of_io(&errno.into());
-        for lacking in [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM, Errno::EAGAIN, Errno::ENOSPC] {
+        for lacking in [
+            Errno::EMFILE,
+            Errno::ENFILE,
+            Errno::ENOMEM,
+            Errno::EAGAIN,
+            Errno::ENOSPC,
+        ] {
             assert_eq!(of(lacking), Origin::Node, "{lacking}");
         }
-        for own in [Errno::ENOENT, Errno::EACCES, Errno::ENOEXEC, Errno::ENOTDIR, Errno::E2BIG] {
+        for own in [
+            Errno::ENOENT,
+            Errno::EACCES,
+            Errno::ENOEXEC,
+            Errno::ENOTDIR,
+            Errno::E2BIG,
+        ] {
             assert_eq!(of(own), Origin::Task, "{own}");
         }
         let full = RuntimeError::io("write", "/x")(Errno::ENOSPC);
         assert_eq!((full.origin(), full.is_shortage()), (Origin::Node, true));
         let missing = RuntimeError::io("open", "/x")(Errno::ENOENT);
-        assert!(!missing.is_shortage(), "a missing file is not a resource shortage");
+        assert!(
+            !missing.is_shortage(),
+            "a missing file is not a resource shortage"
+        );
     }
 
     #[test]
     fn cause_of_pull_failure_determines_whether_node_or_spec_is_at_fault() {
         let pinned = format!("app:1@sha256:{}", "0".repeat(64));
-        let away = || RegistryError::Unreachable { registry: "r".into(), reason: "no route".into() };
-        let refused = || RegistryError::Refused { registry: "r".into(), status: 429, reason: String::new() };
-        let missing = || RegistryError::NotFound { image: "app:1".into(), reason: String::new() };
+        let away = || RegistryError::Unreachable {
+            registry: "r".into(),
+            reason: "no route".into(),
+        };
+        let refused = || RegistryError::Refused {
+            registry: "r".into(),
+            status: 429,
+            reason: String::new(),
+        };
+        let missing = || RegistryError::NotFound {
+            image: "app:1".into(),
+            reason: String::new(),
+        };
         for (image, error, origin) in [
             (pinned.as_str(), away(), Origin::Node),
             ("reg.example/app:1", away(), Origin::Node),
@@ -354,8 +402,15 @@ mod tests {
             ("app:1", missing(), Origin::Spec),
             (&pinned, missing(), Origin::Spec),
         ] {
-            let error = RuntimeError::ImageUnavailable { image: image.to_owned(), error };
-            assert_eq!((error.origin(), error.is_shortage()), (origin, origin == Origin::Node), "{error}");
+            let error = RuntimeError::ImageUnavailable {
+                image: image.to_owned(),
+                error,
+            };
+            assert_eq!(
+                (error.origin(), error.is_shortage()),
+                (origin, origin == Origin::Node),
+                "{error}"
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use mesh_archive::tree;
 pub use mesh_archive::tree::disk_usage;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
@@ -16,12 +16,20 @@ use crate::error::RuntimeError;
 
 /// Creates a directory and its missing parents with mode 0700.
 pub fn create_private_dir(path: &Path) -> Result<(), RuntimeError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(RuntimeError::io("create", path))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(RuntimeError::io("create", path))
 }
 
 /// Creates a new file with the given contents, owner and mode. The umask does not apply. Fails if the file exists.
 pub fn create_owned(path: &Path, bytes: &[u8], (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(bytes)?;
     fchown(&file, Some(uid), Some(gid))?;
     // Set the mode last, because changing the owner clears the setuid and setgid bits.

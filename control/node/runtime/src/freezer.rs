@@ -11,14 +11,13 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::mutex::locked;
 use crate::native::cgroup::{CONTAINER, TaskCgroup};
 use crate::syscalls::set_signals;
 
@@ -40,11 +39,11 @@ static THAW_TIMES: Mutex<BTreeMap<TaskId, Instant>> = Mutex::new(BTreeMap::new()
 
 /// Returns whether `task` has been frozen at any time since `time`.
 pub fn was_frozen_since(task: TaskId, time: Instant) -> bool {
-    locked(&THAW_TIMES).get(&task).is_some_and(|thawed| *thawed > time)
+    THAW_TIMES.lock().get(&task).is_some_and(|thawed| *thawed > time)
 }
 
 fn set_thaw_time(tasks: &[TaskId], time: Instant) {
-    let mut times = locked(&THAW_TIMES);
+    let mut times = THAW_TIMES.lock();
     times.retain(|_, thawed| thawed.elapsed() < HISTORY);
     times.extend(tasks.iter().map(|task| (*task, time)));
 }
@@ -66,8 +65,11 @@ impl Freezer {
         let mut files = std::iter::once((&groups.unified, "cgroup.freeze"))
             .chain(candidates)
             .filter_map(|(group, file)| Some(group.ancestors().find(is_container)?.join(file)));
-        let missing =
-            || io::Error::other(format!("container {container:.12} has no cgroup that can be frozen"));
+        let missing = || {
+            io::Error::other(format!(
+                "container {container:.12} has no cgroup that can be frozen"
+            ))
+        };
         files.find(|file| file.exists()).map(Self).ok_or_else(missing)
     }
 
@@ -76,13 +78,21 @@ impl Freezer {
     }
 
     fn set(&self, is_frozen: bool) -> io::Result<()> {
-        let values = if self.is_v2() { ["0", "1"] } else { ["THAWED", "FROZEN"] };
+        let values = if self.is_v2() {
+            ["0", "1"]
+        } else {
+            ["THAWED", "FROZEN"]
+        };
         fs::write(&self.0, values[usize::from(is_frozen)])
     }
 
     /// Returns whether none of the container's processes can run, because they are frozen or have exited.
     fn is_frozen(&self) -> bool {
-        let file = if self.is_v2() { self.0.with_file_name("cgroup.events") } else { self.0.clone() };
+        let file = if self.is_v2() {
+            self.0.with_file_name("cgroup.events")
+        } else {
+            self.0.clone()
+        };
         match fs::read_to_string(&file) {
             Ok(text) => text.lines().any(|line| matches!(line, "frozen 1" | "FROZEN")),
             Err(_) => file.try_exists().is_ok_and(|exists| !exists),
@@ -105,16 +115,37 @@ pub struct Freeze {
 impl Freeze {
     /// Freezes the containers, and pauses the health checks of `tasks`. Fails if they do not stop before the deadline.
     pub fn start(containers: Vec<Freezer>, tasks: Vec<TaskId>) -> io::Result<Self> {
-        let turn = locked(&TURN);
+        let turn = TURN.lock();
         let (paused, own): (Vec<_>, Vec<_>) = containers.into_iter().partition(Freezer::is_frozen);
         let deadline = Instant::now() + FREEZE_TIMEOUT;
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("meshd").arg("freeze").args(own.iter().map(|freezer| &freezer.0)).env_clear();
-        let helper = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        command
+            .arg0("meshd")
+            .arg("freeze")
+            .args(own.iter().map(|freezer| &freezer.0))
+            .env_clear();
+        let helper = command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
         set_thaw_time(&tasks, deadline);
-        let mut freeze = Self { helper, own, paused, tasks, deadline, _turn: turn };
+        let mut freeze = Self {
+            helper,
+            own,
+            paused,
+            tasks,
+            deadline,
+            _turn: turn,
+        };
         let mut report = [0];
-        if freeze.helper.stdout.as_mut().map_or(Ok(0), |stdout| stdout.read(&mut report))? == 0 {
+        if freeze
+            .helper
+            .stdout
+            .as_mut()
+            .map_or(Ok(0), |stdout| stdout.read(&mut report))?
+            == 0
+        {
             return Err(io::Error::other("cannot freeze its containers; see meshd's log"));
         }
         while !freeze.own.iter().all(Freezer::is_frozen) {
@@ -141,8 +172,9 @@ impl Freeze {
         if self.own.iter().chain(&self.paused).all(Freezer::is_frozen) {
             return Ok(());
         }
-        self.check_deadline()
-            .and(Err(io::Error::other("a container was thawed during the backup; try again")))
+        self.check_deadline().and(Err(io::Error::other(
+            "a container was thawed during the backup; try again",
+        )))
     }
 }
 
@@ -167,13 +199,21 @@ fn thaw(containers: &[Freezer]) {
 pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
     let containers: Vec<_> = args.map(|file| Freezer(file.into())).collect();
     let hold = || {
-        set_signals([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE], true)?;
+        set_signals(
+            [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE],
+            true,
+        )?;
         for freezer in &containers {
-            freezer.set(true).or_else(|error| if freezer.is_frozen() { Ok(()) } else { Err(error) })?;
+            freezer
+                .set(true)
+                .or_else(|error| if freezer.is_frozen() { Ok(()) } else { Err(error) })?;
         }
         io::stdout().write_all(b"\n")?;
         let timeout = PollTimeout::try_from(FREEZE_TIMEOUT).map_err(io::Error::other)?;
-        io::Result::Ok(poll(&mut [PollFd::new(io::stdin().as_fd(), PollFlags::POLLIN)], timeout)?)
+        io::Result::Ok(poll(
+            &mut [PollFd::new(io::stdin().as_fd(), PollFlags::POLLIN)],
+            timeout,
+        )?)
     };
     let result = hold();
     thaw(&containers);

@@ -4,14 +4,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
-use crate::mutex::locked;
 use crate::state_file::{missing_if_corrupt, read, write};
 
 const DEADLINE_FILE: &str = "stop.json";
@@ -38,7 +37,7 @@ impl GracePeriod {
     ) -> Result<Duration, RuntimeError> {
         let path = dir.join(DEADLINE_FILE);
         let clock = |error| RuntimeError::io("read", "the system clock (CLOCK_BOOTTIME)")(error);
-        let mut known = locked(&self.0);
+        let mut known = self.0.lock();
         if known.is_none() {
             *known = missing_if_corrupt(read(&path), "the stop grace period starts again")?;
         }
@@ -66,7 +65,9 @@ struct StopDeadline {
 
 impl StopDeadline {
     fn after(time: Duration) -> io::Result<Self> {
-        Ok(Self { kill_at: since_boot()?.saturating_add(time) })
+        Ok(Self {
+            kill_at: since_boot()?.saturating_add(time),
+        })
     }
 
     fn remaining(&self) -> io::Result<Duration> {
@@ -107,7 +108,10 @@ mod tests {
     fn grace_period_starts_again_if_saved_deadline_is_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("stop.json"), "{").unwrap();
-        assert_eq!(GracePeriod::default().begin(dir.path(), TIME, || Ok(())).unwrap(), TIME);
+        assert_eq!(
+            GracePeriod::default().begin(dir.path(), TIME, || Ok(())).unwrap(),
+            TIME
+        );
     }
 
     #[test]

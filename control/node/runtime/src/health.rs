@@ -4,14 +4,14 @@
 //!
 //! 1. [`prober`] runs each check through [`crate::Runtime::probe`].
 //! 2. [`health_tracker`] counts consecutive failures. One failure makes a healthy task `Failing`, and `retries`
-//!    failures make it `Unhealthy`.
+//!    failures make it `Unhealthy`. A timeout does not count while [`crate::starvation`] excuses the task.
 //! 3. The prober passes each change to a callback, which sends `Event::Health` to the agent
 //!    (`control/node/agent/src/agent.rs`).
 //! 4. The agent removes a failing task from its load balancers and reports the health to the leader. It stops an
 //!    unhealthy task (`serves` and `next` in `control/node/agent/src/tasks/state_machine.rs`).
-//! 5. The leader replaces the stopped task (`restart` in `control/core/src/orchestrate/restart.rs`).
+//! 5. The leader replaces the stopped task (`restart` in `control/core/src/leader/orchestrate/restart.rs`).
 //!
-//! `control/core/src/dispatch.rs` describes how the failure reaches the load balancers of the other nodes.
+//! `control/core/src/leader/dispatch.rs` describes how the failure reaches the load balancers of the other nodes.
 
 pub mod health_tracker;
 pub mod http;
@@ -21,8 +21,8 @@ pub mod prober;
 use std::fmt;
 use std::time::Duration;
 
-use mesh_core::port::Port;
-use mesh_core::spec::{HealthConfig, HealthTest};
+use mesh_model::port::Port;
+use mesh_model::spec::{HealthConfig, HealthTest};
 use serde::{Deserialize, Serialize};
 
 /// Default interval between health checks. The default interval, timeout, start period and number of retries are the
@@ -96,12 +96,19 @@ impl HealthCheck {
     /// Combines the health check settings of the spec, the image and Docker's defaults, in that order of precedence.
     /// Returns `None` if the task has no health check.
     pub fn resolve(spec: &HealthConfig, image: &HealthConfig) -> Option<Self> {
-        let test = if spec.test == HealthTest::Inherit { &image.test } else { &spec.test };
+        let test = if spec.test == HealthTest::Inherit {
+            &image.test
+        } else {
+            &spec.test
+        };
         let probe = match test {
             HealthTest::Inherit | HealthTest::Disabled => return None,
             HealthTest::Exec(line) => Probe::Exec(line.clone()),
             HealthTest::Shell(line) => Probe::Shell(line.clone()),
-            HealthTest::Http { port, path } => Probe::Http { port: *port, path: path.clone() },
+            HealthTest::Http { port, path } => Probe::Http {
+                port: *port,
+                path: path.clone(),
+            },
         };
         let of_image = |interval: Option<Duration>| interval.map(|interval| interval.max(IMAGE_INTERVAL_MIN));
         Some(Self {
@@ -109,7 +116,10 @@ impl HealthCheck {
             interval: spec.interval.or(of_image(image.interval)).unwrap_or(INTERVAL),
             timeout: spec.timeout.or(image.timeout).unwrap_or(TIMEOUT),
             start_period: spec.start_period.or(image.start_period).unwrap_or(START_PERIOD),
-            start_interval: spec.start_interval.or(of_image(image.start_interval)).unwrap_or(START_INTERVAL),
+            start_interval: spec
+                .start_interval
+                .or(of_image(image.start_interval))
+                .unwrap_or(START_INTERVAL),
             retries: spec.retries.or(image.retries).unwrap_or(RETRIES),
         })
     }
@@ -117,16 +127,31 @@ impl HealthCheck {
     /// Extends the start period to at least `grace`, without making the checks less frequent.
     #[must_use]
     pub fn with_start_grace(self, grace: Option<Duration>) -> Self {
-        let Some(start_period) = grace.filter(|grace| *grace > self.start_period) else { return self };
-        Self { start_period, start_interval: self.start_interval.min(self.interval), ..self }
+        let Some(start_period) = grace.filter(|grace| *grace > self.start_period) else {
+            return self;
+        };
+        Self {
+            start_period,
+            start_interval: self.start_interval.min(self.interval),
+            ..self
+        }
     }
+}
+
+/// The ways in which a health check can end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Passed,
+    /// The task has reported a failure, or the check could not start in the task.
+    Failed,
+    /// The check has exceeded its timeout.
+    TimedOut,
 }
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeOutcome {
-    /// Whether the check passed.
-    pub healthy: bool,
+    pub verdict: Verdict,
     /// The check's output on a single line, or its exit status if there was no output.
     pub output: String,
     /// The command's exit status, or -1 if the check timed out or could not run. An HTTP check reports 0 for success
@@ -140,8 +165,21 @@ impl ProbeOutcome {
     /// Returns the outcome of a command that wrote `raw_output` and exited.
     pub fn exited(exit_code: i32, raw_output: String) -> Self {
         let line = raw_output.split_whitespace().collect::<Vec<_>>().join(" ");
-        let output = if line.is_empty() { format!("exit status {exit_code}") } else { line };
-        Self { healthy: exit_code == 0, output, exit_code, raw_output }
+        let output = if line.is_empty() {
+            format!("exit status {exit_code}")
+        } else {
+            line
+        };
+        Self {
+            verdict: if exit_code == 0 {
+                Verdict::Passed
+            } else {
+                Verdict::Failed
+            },
+            output,
+            exit_code,
+            raw_output,
+        }
     }
 
     /// Returns the outcome of a check that failed without an exit status.
@@ -151,7 +189,15 @@ impl ProbeOutcome {
 
     /// Returns the failure for a check that exceeded `limit`, with Docker's message.
     pub fn timed_out(limit: Duration) -> Self {
-        Self::unhealthy(format!("Health check exceeded timeout ({limit:?})"))
+        Self {
+            verdict: Verdict::TimedOut,
+            ..Self::unhealthy(format!("Health check exceeded timeout ({limit:?})"))
+        }
+    }
+
+    /// Returns whether the check has passed.
+    pub fn is_healthy(&self) -> bool {
+        self.verdict == Verdict::Passed
     }
 }
 
@@ -160,7 +206,10 @@ mod tests {
     use super::*;
 
     fn config(test: HealthTest) -> HealthConfig {
-        HealthConfig { test, ..HealthConfig::default() }
+        HealthConfig {
+            test,
+            ..HealthConfig::default()
+        }
     }
 
     fn exec(word: &str) -> HealthTest {
@@ -169,7 +218,10 @@ mod tests {
 
     #[test]
     fn health_check_defaults_are_taken_from_image_and_then_from_docker() {
-        let spec = HealthConfig { retries: Some(7), ..HealthConfig::default() };
+        let spec = HealthConfig {
+            retries: Some(7),
+            ..HealthConfig::default()
+        };
         let image = HealthConfig {
             interval: Some(Duration::from_secs(1)),
             retries: Some(9),
@@ -185,8 +237,16 @@ mod tests {
             retries: 7,
         };
         assert_eq!(check, expected);
-        let too_frequent = HealthConfig { interval: Some(Duration::from_nanos(1)), ..image };
-        assert_eq!(HealthCheck::resolve(&spec, &too_frequent).expect("probe").interval, IMAGE_INTERVAL_MIN);
+        let too_frequent = HealthConfig {
+            interval: Some(Duration::from_nanos(1)),
+            ..image
+        };
+        assert_eq!(
+            HealthCheck::resolve(&spec, &too_frequent)
+                .expect("probe")
+                .interval,
+            IMAGE_INTERVAL_MIN
+        );
     }
 
     #[test]

@@ -26,7 +26,11 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns a detached copy of the mount at `path` and the mounts below it. An empty `path` selects `dir` itself.
 pub fn clone_mount(dir: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    Ok(open_tree(dir, path, flags | OpenTreeFlags::AT_RECURSIVE | OpenTreeFlags::AT_EMPTY_PATH)?)
+    Ok(open_tree(
+        dir,
+        path,
+        flags | OpenTreeFlags::AT_RECURSIVE | OpenTreeFlags::AT_EMPTY_PATH,
+    )?)
 }
 
 /// Bind-mounts `socket` into a container, replacing the socket of an earlier daemon. `pidfd` refers to a process in
@@ -38,10 +42,15 @@ pub fn replace_socket(targets: Vec<(PathBuf, bool)>, socket: &Path, pidfd: &Owne
     if targets.is_empty() {
         return Ok(());
     }
-    let trees: Vec<_> = targets.iter().map(|_| clone_mount(CWD, socket)).collect::<io::Result<_>>()?;
+    let trees: Vec<_> = targets
+        .iter()
+        .map(|_| clone_mount(CWD, socket))
+        .collect::<io::Result<_>>()?;
     in_container(pidfd, move |root| {
         for ((target, read_only), tree) in targets.iter().zip(trees) {
-            let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else { continue };
+            let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {
+                continue;
+            };
             let is_socket =
                 resolve::open(root, parent, OFlags::PATH | OFlags::DIRECTORY).is_ok_and(|parent| {
                     let found = statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW);
@@ -94,11 +103,19 @@ fn in_container(
 ) -> io::Result<()> {
     let pidfd = pidfd.try_clone()?;
     let (done, result) = mpsc::channel();
-    thread::Builder::new().name("task-mounts".to_owned()).spawn(move || {
-        // Unshare this thread's root and working directory (`CLONE_FS`) first. setns(2) does not let a thread enter a
-        // mount namespace while it shares them with other threads.
-        let entered = unshare(CloneFlags::CLONE_FS).and_then(|()| setns(&pidfd, CloneFlags::CLONE_NEWNS));
-        let _timed_out = done.send(entered.map_err(io::Error::from).and_then(|()| work(&resolve::root()?)));
-    })?;
-    result.recv_timeout(TIMEOUT).unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    thread::Builder::new()
+        .name("task-mounts".to_owned())
+        .spawn(move || {
+            // Unshare this thread's root and working directory (`CLONE_FS`) first. setns(2) does not let a thread enter a
+            // mount namespace while it shares them with other threads.
+            let entered = unshare(CloneFlags::CLONE_FS).and_then(|()| setns(&pidfd, CloneFlags::CLONE_NEWNS));
+            let _timed_out = done.send(
+                entered
+                    .map_err(io::Error::from)
+                    .and_then(|()| work(&resolve::root()?)),
+            );
+        })?;
+    result
+        .recv_timeout(TIMEOUT)
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -9,8 +9,8 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use mesh_core::id::{ServiceId, TaskId};
-use mesh_core::time::Timestamp;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::time::Timestamp;
 use minicbor::{Decode, Encode};
 
 pub(crate) use self::forward::Forwarder;
@@ -73,7 +73,14 @@ pub struct LogQuery {
 
 impl Default for LogQuery {
     fn default() -> Self {
-        Self { stdout: true, stderr: true, since: Timestamp::ZERO, until: None, tail: None, follow: false }
+        Self {
+            stdout: true,
+            stderr: true,
+            since: Timestamp::ZERO,
+            until: None,
+            tail: None,
+            follow: false,
+        }
     }
 }
 
@@ -133,7 +140,11 @@ impl LogRecord {
             _ => return None,
         };
         let time = Timestamp(u64::try_from(time.as_nanosecond()).ok()?);
-        Some(Self { time, stream, text: Bytes::copy_from_slice(text) })
+        Some(Self {
+            time,
+            stream,
+            text: Bytes::copy_from_slice(text),
+        })
     }
 }
 
@@ -144,8 +155,16 @@ mod tests {
     #[test]
     fn records_round_trip_through_cri_log_format() {
         let time = Timestamp(1_475_712_549_669_794_202);
-        let full = LogRecord { time, stream: OutputStream::Stdout, text: Bytes::from_static(b"a b \xff\n") };
-        let part = LogRecord { time: Timestamp(5), stream: OutputStream::Stderr, text: Bytes::new() };
+        let full = LogRecord {
+            time,
+            stream: OutputStream::Stdout,
+            text: Bytes::from_static(b"a b \xff\n"),
+        };
+        let part = LogRecord {
+            time: Timestamp(5),
+            stream: OutputStream::Stderr,
+            text: Bytes::new(),
+        };
         let mut file = Vec::new();
         full.encode(&mut file);
         part.encode(&mut file);
@@ -153,9 +172,17 @@ mod tests {
             file,
             b"2016-10-06T00:09:09.669794202Z stdout F a b \xff\n1970-01-01T00:00:00.000000005Z stderr P \n"
         );
-        let lines: Vec<_> = file.split_inclusive(|byte| *byte == b'\n').map(LogRecord::decode).collect();
+        let lines: Vec<_> = file
+            .split_inclusive(|byte| *byte == b'\n')
+            .map(LogRecord::decode)
+            .collect();
         assert_eq!(lines, [Some(full), Some(part)]);
-        for damaged in ["", "x\n", "2016-10-06T00:09:09Z stdout F", "2016-10-06T00:09:09Z other F x\n"] {
+        for damaged in [
+            "",
+            "x\n",
+            "2016-10-06T00:09:09Z stdout F",
+            "2016-10-06T00:09:09Z other F x\n",
+        ] {
             assert_eq!(LogRecord::decode(damaged.as_bytes()), None, "{damaged:?}");
         }
     }

@@ -27,7 +27,7 @@ pub(crate) mod process;
 mod processes;
 pub(crate) mod provisioner;
 mod pull;
-mod rootfs;
+pub(crate) mod rootfs;
 mod secret_files;
 pub(crate) mod shim;
 mod spawn;
@@ -37,14 +37,15 @@ pub(crate) mod usage;
 mod user;
 mod volumes;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 pub use self::cgroup::missing_controllers;
@@ -64,9 +65,9 @@ use crate::health::{Probe, ProbeOutcome};
 use crate::images::transfer::Receiver;
 use crate::limiter::Limiter;
 use crate::logs::{self, LogQuery, LogStream, TaskLog};
-use crate::mutex::locked;
 use crate::runtime::Runtime;
 use crate::sockets::Connections;
+use crate::starvation::TaskCounters;
 use crate::task::{ExistingTask, PreparedTask, RunState, RuntimeEvent, TaskFile, TaskLaunch};
 use crate::task_table::TaskTable;
 use crate::usage::{ProcessTable, Usage};
@@ -112,7 +113,7 @@ impl Inner {
             record.map(|record| self.tasks.add(record))
         })?;
         if entry.state() == RunState::Prepared {
-            locked(&self.pending).entry(launch.id).or_default().files = files;
+            self.pending.lock().entry(launch.id).or_default().files = files;
         }
         Ok(entry.record.prepared.clone())
     }
@@ -120,28 +121,30 @@ impl Inner {
     /// Starts the shim (the supervising process) of a prepared task. Returns the process ID of the task's main process.
     /// This call blocks.
     fn start(self: &Arc<Self>, task: TaskId) -> Result<u32, RuntimeError> {
-        let (entry, dir) = (self.tasks.prepared(task)?, self.provisioner.task_dir(task));
+        let entry = self.tasks.prepared(task)?;
+        let dir = self.provisioner.task_dir(task);
         self.provisioner.volumes.marks().check(&entry.record.launch)?;
-        let pending =
-            locked(&self.pending).get_mut(&task).map(|held| (held.files.clone(), held.listener.take()));
+        let pending = self
+            .pending
+            .lock()
+            .get_mut(&task)
+            .map(|held| (held.files.clone(), held.listener.take()));
         let (files, listener) = pending.unwrap_or_default();
         let listener = listener.map_or_else(|| attach::listen(&dir), Ok);
         let listener = listener.map_err(RuntimeError::io("create a socket in", dir.path()))?;
         let (init, shim) = spawn::start_shim(&self.exe, &dir, &files, listener)?;
-        locked(&self.pending).remove(&task);
+        self.pending.lock().remove(&task);
         self.tasks.set_running(&entry, init.pid);
         exit_watcher::start(self, &entry, shim);
         Ok(init.pid)
     }
 
     fn attach(&self, task: TaskId) -> Result<Attachment, RuntimeError> {
-        let (entry, dir) = (
-            self.tasks.prepared(task).or_else(|_| self.tasks.running(task))?,
-            self.provisioner.task_dir(task),
-        );
+        let entry = self.tasks.prepared(task).or_else(|_| self.tasks.running(task))?;
+        let dir = self.provisioner.task_dir(task);
         let failed = || RuntimeError::io("attach to", &entry.record.launch.name);
         if entry.state() == RunState::Prepared
-            && let listener @ None = &mut locked(&self.pending).entry(task).or_default().listener
+            && let listener @ None = &mut self.pending.lock().entry(task).or_default().listener
         {
             *listener = Some(attach::listen(&dir).map_err(failed())?);
         }
@@ -150,8 +153,11 @@ impl Inner {
 
     /// Sends a signal to the task's main process, if that is still running.
     fn signal(&self, task: TaskId, signal: i32) -> Result<(), RuntimeError> {
-        let Some(init) = self.provisioner.task_dir(task).init()? else { return Ok(()) };
-        init.signal(signal).map_err(RuntimeError::io("signal", format!("task {task}")))
+        let Some(init) = self.provisioner.task_dir(task).init()? else {
+            return Ok(());
+        };
+        init.signal(signal)
+            .map_err(RuntimeError::io("signal", format!("task {task}")))
     }
 }
 
@@ -188,7 +194,10 @@ impl NativeRuntime {
 
     /// Returns the directory of a running task. Fails for any other task.
     fn running_dir(&self, task: TaskId) -> Result<TaskDir, RuntimeError> {
-        self.inner.tasks.running(task).map(|_| self.inner.provisioner.task_dir(task))
+        self.inner
+            .tasks
+            .running(task)
+            .map(|_| self.inner.provisioner.task_dir(task))
     }
 }
 
@@ -210,16 +219,26 @@ impl Runtime for NativeRuntime {
         check_stamps(&self.inner.provisioner.volumes, launch, Stage::Prepare).await?;
         let (inner, launch) = (Arc::clone(&self.inner), launch.clone());
         let (task, prepare) = (launch.id, blocking(move || inner.prepare(launch)));
-        self.inner.tasks.exclusive(task, self.inner.starts.clone().run(prepare)).await
+        self.inner
+            .tasks
+            .exclusive(task, self.inner.starts.clone().run(prepare))
+            .await
     }
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
-        check_stamps(&inner.provisioner.volumes, &inner.tasks.prepared(task)?.record.launch, Stage::Start)
-            .await?;
+        check_stamps(
+            &inner.provisioner.volumes,
+            &inner.tasks.prepared(task)?.record.launch,
+            Stage::Start,
+        )
+        .await?;
         self.inner
             .tasks
-            .exclusive(task, self.inner.starts.clone().run(blocking(move || inner.start(task))))
+            .exclusive(
+                task,
+                self.inner.starts.clone().run(blocking(move || inner.start(task))),
+            )
             .await
     }
 
@@ -239,13 +258,35 @@ impl Runtime for NativeRuntime {
     }
 
     async fn processes(&self, task: &TaskId, options: &str) -> Result<ProcessTable, RuntimeError> {
-        processes::list(&self.inner.tasks.running(*task)?.record.cgroup.processes()?, options).await
+        processes::list(
+            &self.inner.tasks.running(*task)?.record.cgroup.processes()?,
+            options,
+        )
+        .await
     }
 
     async fn usage(&self, task: &TaskId) -> Result<Usage, RuntimeError> {
         let entry = self.inner.tasks.running(*task)?;
         let cgroup = entry.record.cgroup.clone();
         usage::read(&entry.record.prepared.netns, move || Ok(cgroup)).await
+    }
+
+    async fn counters(&self) -> BTreeMap<TaskId, TaskCounters> {
+        let inner = Arc::clone(&self.inner);
+        let read = move || {
+            let of_task = |launch: &TaskLaunch| {
+                // The task's cgroup has the CPU limit, and includes the shims that run the health checks.
+                let cgroup = inner.provisioner.cgroups.task(&launch.id.to_string());
+                (launch.id, usage::counters(launch, &cgroup))
+            };
+            Ok(inner
+                .tasks
+                .all_running()
+                .iter()
+                .map(|entry| of_task(&entry.record.launch))
+                .collect())
+        };
+        blocking(read).await.unwrap_or_default()
     }
 
     async fn writable_layer(&self, task: &TaskId) -> Option<PathBuf> {
@@ -258,7 +299,10 @@ impl Runtime for NativeRuntime {
 
     async fn attach(&self, task: &TaskId) -> Result<Attachment, RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
-        self.inner.tasks.exclusive(task, blocking(move || inner.attach(task))).await
+        self.inner
+            .tasks
+            .exclusive(task, blocking(move || inner.attach(task)))
+            .await
     }
 
     async fn stat(&self, task: &TaskId, path: &str) -> Result<FileInfo, RuntimeError> {
@@ -302,8 +346,15 @@ impl Runtime for NativeRuntime {
     }
 
     async fn stop(&self, task: &TaskId) -> Result<Option<i32>, RuntimeError> {
-        let (entry, dir) = (self.inner.tasks.get(*task)?, self.inner.provisioner.task_dir(*task));
-        entry.stop(dir.path(), entry.record.stop_signal(), |signal| self.inner.signal(*task, signal)).await
+        let (entry, dir) = (
+            self.inner.tasks.get(*task)?,
+            self.inner.provisioner.task_dir(*task),
+        );
+        entry
+            .stop(dir.path(), entry.record.stop_signal(), |signal| {
+                self.inner.signal(*task, signal)
+            })
+            .await
     }
 
     async fn announce_interruption(&self, task: &TaskId) {
@@ -313,12 +364,13 @@ impl Runtime for NativeRuntime {
     }
 
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError> {
-        let (inner, task) = (Arc::clone(&self.inner), *task);
+        let inner = Arc::clone(&self.inner);
+        let task = *task;
         let remove = async move {
             if let Ok(entry) = inner.tasks.running(task) {
                 entry.kill(|signal| inner.signal(task, signal)).await?;
             }
-            locked(&inner.pending).remove(&task);
+            inner.pending.lock().remove(&task);
             blocking(move || {
                 // A volume move would take a record without a table entry for an unknown container, and fail.
                 let _retried_below = inner.provisioner.task_dir(task).remove_record();

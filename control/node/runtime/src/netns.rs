@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::thread;
 
-use mesh_core::label::DEFAULT_HOLD;
+use mesh_model::label::DEFAULT_HOLD;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, statfs};
@@ -36,7 +36,10 @@ pub(crate) fn sysctls(launch: &TaskLaunch) -> HashMap<String, String> {
     let owns_namespace = !launch.options.host_network && launch.standalone.is_none();
     let default =
         owns_namespace.then(|| (SYN_LINEAR_TIMEOUTS.to_owned(), DEFAULT_HOLD.as_secs().to_string()));
-    default.into_iter().chain(launch.options.sysctls.clone()).collect()
+    default
+        .into_iter()
+        .chain(launch.options.sysctls.clone())
+        .collect()
 }
 
 /// Runs `work` in the namespace at `netns`. It uses a new thread, so that no other code runs in a task's namespace.
@@ -53,7 +56,11 @@ pub async fn run_in<T: Send + 'static>(
         // Ignore a send error, which only means that the caller was cancelled and no longer waits for the result.
         let _unwanted = done.send(entered.and_then(|()| work()));
     })?;
-    result.await.unwrap_or_else(|_| Err(io::Error::other("a helper thread panicked in a network namespace")))
+    result.await.unwrap_or_else(|_| {
+        Err(io::Error::other(
+            "a helper thread panicked in a network namespace",
+        ))
+    })
 }
 
 /// Creates a network namespace with its loopback interface up, and mounts it at `path`. Does nothing if a namespace is
@@ -64,7 +71,9 @@ pub fn create(path: &Path) -> Result<(), RuntimeError> {
     }
     File::create(path).map_err(RuntimeError::io("create", path))?;
     let mount_point = path.to_owned();
-    let thread = thread::Builder::new().name("netns".to_owned()).spawn(move || unshare_at(&mount_point));
+    let thread = thread::Builder::new()
+        .name("netns".to_owned())
+        .spawn(move || unshare_at(&mount_point));
     let created = thread.and_then(|thread| {
         thread
             .join()

@@ -1,7 +1,7 @@
 //! Runs restic without privileges, at low priority and with bounded memory.
 //!
 //! A helper process, `meshd restic`, confines itself and then executes restic. Secrets reach it only through the
-//! environment, and its files are on a private tmpfs. The module `backups` in `mesh_api_server` chooses the arguments.
+//! environment, and its files are on a private tmpfs. `mesh_manager::jobs::backups` chooses the arguments.
 
 use std::env;
 use std::error::Error;
@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use mesh_core::object::Repository;
+use mesh_model::object::Repository;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
@@ -40,8 +40,10 @@ const SSH_KNOWN_HOSTS: (&str, &str) = ("MESH_SSH_KNOWN_HOSTS", "known_hosts");
 const FILE_PREFIX: &str = "MESH_FILE_";
 
 /// The flags that replace the variables for files, which restic knows only from version 0.16 on.
-const FILE_FLAGS: [(&str, &str); 2] =
-    [("RESTIC_CACERT", "--cacert"), ("RESTIC_TLS_CLIENT_CERT", "--tls-client-cert")];
+const FILE_FLAGS: [(&str, &str); 2] = [
+    ("RESTIC_CACERT", "--cacert"),
+    ("RESTIC_TLS_CLIENT_CERT", "--tls-client-cert"),
+];
 
 const SSH_CONFIG: &str = "BatchMode yes\nStrictHostKeyChecking yes\nIdentityFile ~/.ssh/key\nConnectTimeout 30\n\
     ServerAliveInterval 15\nServerAliveCountMax 4\n";
@@ -60,9 +62,13 @@ const INHERITED: [&str; 8] = [
 
 /// Returns the path of restic, if it is on meshd's `PATH`.
 pub fn program() -> Option<PathBuf> {
-    let is_program =
-        |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 1 != 0);
-    env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join("restic")).find(is_program)
+    let is_program = |path: &PathBuf| {
+        path.metadata()
+            .is_ok_and(|it| it.is_file() && it.permissions().mode() & 1 != 0)
+    };
+    env::split_paths(&env::var_os("PATH")?)
+        .map(|dir| dir.join("restic"))
+        .find(is_program)
 }
 
 /// Returns a command that runs restic on `repository`. The caller adds restic's arguments. restic is killed when the
@@ -72,9 +78,21 @@ pub fn program() -> Option<PathBuf> {
 /// so managers that share the name can remove each other's stale locks.
 pub fn command(repository: &Repository, hostname: &str, cgroup_prefix: &str) -> tokio::process::Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("meshd").args(["restic", hostname, cgroup_prefix]).env_clear();
-    command.envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))));
-    command.envs(repository.variables.iter().map(|(name, value)| (name, value.expose())));
+    command
+        .arg0("meshd")
+        .args(["restic", hostname, cgroup_prefix])
+        .env_clear();
+    command.envs(
+        INHERITED
+            .iter()
+            .filter_map(|name| Some((name, env::var_os(name)?))),
+    );
+    command.envs(
+        repository
+            .variables
+            .iter()
+            .map(|(name, value)| (name, value.expose())),
+    );
     for (name, contents) in &repository.files {
         let path = Path::new(HOME).join(name);
         command.env(format!("{FILE_PREFIX}{name}"), contents.expose());
@@ -83,7 +101,12 @@ pub fn command(repository: &Repository, hostname: &str, cgroup_prefix: &str) -> 
             None => command.env(name, path),
         };
     }
-    command.args(repository.options.iter().map(|(name, value)| format!("--option={name}={value}")));
+    command.args(
+        repository
+            .options
+            .iter()
+            .map(|(name, value)| format!("--option={name}={value}")),
+    );
     command.envs([
         ("RESTIC_REPOSITORY", repository.location.expose()),
         ("RESTIC_PASSWORD", repository.password.expose()),
@@ -106,7 +129,12 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
         (_, Err(error)) => error,
         (Some(program), Ok(())) => {
             let others = env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"MESH_"));
-            Command::new(program).args(args).env_clear().envs(others).exec().into()
+            Command::new(program)
+                .args(args)
+                .env_clear()
+                .envs(others)
+                .exec()
+                .into()
         }
     };
     eprintln!("cannot start restic: {error}");
@@ -142,7 +170,10 @@ fn confine(hostname: OsString, cgroup_prefix: &str) -> Result<(), Box<dyn Error>
     chown(&ssh, Some(USER), Some(USER))?;
     write(&ssh.join("config"), SSH_CONFIG)?;
     for (variable, file) in [SSH_KEY, SSH_KNOWN_HOSTS] {
-        write(&ssh.join(file), &format!("{}\n", env::var(variable).unwrap_or_default().trim_end()))?;
+        write(
+            &ssh.join(file),
+            &format!("{}\n", env::var(variable).unwrap_or_default().trim_end()),
+        )?;
     }
     for (variable, contents) in env::vars_os() {
         if let Some(name) = variable.to_str().and_then(|it| it.strip_prefix(FILE_PREFIX)) {
@@ -157,10 +188,19 @@ fn confine(hostname: OsString, cgroup_prefix: &str) -> Result<(), Box<dyn Error>
     prctl::set_no_new_privs()?;
     // A change of the user resets this signal, so it comes last.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    if getppid() == parent { Ok(()) } else { Err("meshd has exited".into()) }
+    if getppid() == parent {
+        Ok(())
+    } else {
+        Err("meshd has exited".into())
+    }
 }
 
 fn write(path: &Path, text: &str) -> std::io::Result<()> {
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())?;
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?
+        .write_all(text.as_bytes())?;
     chown(path, Some(USER), Some(USER))
 }

@@ -1,10 +1,11 @@
 //! The interface that the native runtime and the Docker runtime implement.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use tokio::sync::mpsc;
 
 use crate::container_events::ContainerEvents;
@@ -15,6 +16,7 @@ use crate::health::{Probe, ProbeOutcome};
 use crate::images::transfer::Receiver;
 use crate::logs::{LogQuery, LogStream, TaskLog};
 use crate::sockets::Connections;
+use crate::starvation::TaskCounters;
 use crate::task::{ExistingTask, PreparedTask, RuntimeEvent, TaskLaunch};
 use crate::usage::{ProcessTable, Usage};
 
@@ -77,6 +79,12 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the current resource usage of a running task.
     async fn usage(&self, task: &TaskId) -> Result<Usage, RuntimeError>;
+
+    /// Returns the CPU and memory counters of all running tasks, which is much cheaper than calling [`Runtime::usage`]
+    /// for each. Omits a task whose cgroup cannot be found.
+    async fn counters(&self) -> BTreeMap<TaskId, TaskCounters> {
+        BTreeMap::new()
+    }
 
     /// Returns the directory that holds the files which a task has written outside its mounts. Returns `None` if the
     /// task does not exist, or if the Docker Engine does not use overlayfs.

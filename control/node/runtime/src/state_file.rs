@@ -17,8 +17,10 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError>
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(RuntimeError::io("read", path)(error)),
     };
-    let damaged =
-        |error: serde_json::Error| RuntimeError::Corrupt { path: path.to_owned(), reason: error.to_string() };
+    let damaged = |error: serde_json::Error| RuntimeError::Corrupt {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    };
     serde_json::from_slice(&bytes).map(Some).map_err(damaged)
 }
 
@@ -30,9 +32,11 @@ pub fn read_versioned<T: DeserializeOwned>(path: &Path, expected: u32) -> Result
         format: u32,
     }
     match read(path)? {
-        Some(Version { format: found }) if found != expected => {
-            Err(RuntimeError::Format { path: path.to_owned(), found, expected })
-        }
+        Some(Version { format: found }) if found != expected => Err(RuntimeError::Format {
+            path: path.to_owned(),
+            found,
+            expected,
+        }),
         _ => read(path),
     }
 }
@@ -54,7 +58,11 @@ pub fn missing_if_corrupt<T>(
 
 /// Writes a JSON state file atomically, without syncing it to disk.
 pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RuntimeError> {
-    write_via(&path.with_extension(format!("{}.new", std::process::id())), path, value)
+    write_via(
+        &path.with_extension(format!("{}.new", std::process::id())),
+        path,
+        value,
+    )
 }
 
 /// Writes a JSON state file atomically and syncs it, so that it survives a power failure.
@@ -79,7 +87,12 @@ pub fn write_via<T: Serialize>(temp_path: &Path, path: &Path, value: &T) -> Resu
 
 /// Overwrites a file in place, so that its existing blocks are reused on a full file system.
 pub fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(bytes)?;
     let end = file.stream_position()?;
     file.set_len(end)

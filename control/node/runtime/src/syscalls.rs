@@ -30,7 +30,11 @@ pub fn fork_single_threaded() -> io::Result<ForkResult> {
 
 /// Makes the process ignore `signals` if `ignore` is `true`. Otherwise restores the default action of each signal.
 pub fn set_signals(signals: impl IntoIterator<Item = Signal>, ignore: bool) -> io::Result<()> {
-    let handler = if ignore { SigHandler::SigIgn } else { SigHandler::SigDfl };
+    let handler = if ignore {
+        SigHandler::SigIgn
+    } else {
+        SigHandler::SigDfl
+    };
     for which in signals {
         // SAFETY: `SIG_IGN` and `SIG_DFL` run no handler code in this process.
         unsafe { signal(which, handler) }?;
@@ -45,7 +49,12 @@ pub fn reset_priority() -> io::Result<()> {
     // SAFETY: the kernel's `struct sched_param` consists of one `int`, and `priority` outlives the call.
     // `ioprio_set(2)` takes no pointers.
     unsafe {
-        checked(libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_OTHER, &raw const priority))?;
+        checked(libc::syscall(
+            libc::SYS_sched_setscheduler,
+            0,
+            libc::SCHED_OTHER,
+            &raw const priority,
+        ))?;
         checked(libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, 0))?;
     }
     Ok(rustix::process::setpriority_process(None, 0)?)
@@ -71,7 +80,12 @@ pub fn pidfd_signal(pidfd: BorrowedFd<'_>, number: i32) -> io::Result<()> {
 
 /// Brings up the loopback interface in the calling thread's network namespace.
 pub fn loopback_up() -> io::Result<()> {
-    let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+    let socket = socket(
+        AddressFamily::Inet,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
     // SAFETY: `ifreq` is a plain C struct, for which all zeroes is a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo\0") {
@@ -80,9 +94,17 @@ pub fn loopback_up() -> io::Result<()> {
     // SAFETY: `request` outlives both ioctls, and they access only `ifr_name` and `ifru_flags`. `SIOCGIFFLAGS` writes
     // the union field `ifru_flags` before this code reads it.
     unsafe {
-        checked(libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS, &raw mut request))?;
+        checked(libc::ioctl(
+            socket.as_raw_fd(),
+            libc::SIOCGIFFLAGS,
+            &raw mut request,
+        ))?;
         request.ifr_ifru.ifru_flags |= libc::c_short::try_from(libc::IFF_UP).unwrap_or(1);
-        checked(libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw mut request))?;
+        checked(libc::ioctl(
+            socket.as_raw_fd(),
+            libc::SIOCSIFFLAGS,
+            &raw mut request,
+        ))?;
     }
     Ok(())
 }

@@ -2,18 +2,19 @@
 
 mod image;
 mod local_data;
+mod new_container;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_core::assignment::NetworkView;
-use mesh_core::content::Data;
-use mesh_core::id::TaskId;
-use mesh_core::object::{AllocatedPort, LocalData, Stamp, TaskEndpoint};
-use mesh_core::spec::{ContainerOptions, FileTarget, HealthConfig, Resources, Ulimit};
-use mesh_core::time::Timestamp;
+use mesh_model::assignment::NetworkView;
+use mesh_model::content::Data;
+use mesh_model::id::TaskId;
+use mesh_model::object::{AllocatedPort, LocalData, Stamp, TaskEndpoint};
+use mesh_model::spec::{ContainerOptions, FileTarget, HealthConfig, Resources, Ulimit};
+use mesh_model::time::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::image::merge;
 pub use self::image::{Image, ImageConfig};
+pub use self::new_container::{NetworkMode, NewContainer};
 use crate::exec::TerminalSize;
 use crate::health::HealthCheck;
 
@@ -95,7 +97,7 @@ pub struct TaskLaunch {
     pub files: Vec<TaskFile>,
 }
 
-/// The settings of a standalone container, which is created by `docker run` and belongs to no service. The API server,
+/// The settings of a standalone container, which is created by `docker run` and belongs to no service. Its supervisor,
 /// rather than the runtime, acts on these settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standalone {
@@ -125,19 +127,28 @@ impl TaskLaunch {
 
     /// Returns the task's hostname. As in Docker, the default is the first 12 characters of the container ID.
     pub fn hostname_in<'a>(&'a self, container_id: &'a str) -> &'a str {
-        self.hostname.as_deref().unwrap_or_else(|| container_id.get(..12).unwrap_or(container_id))
+        self.hostname
+            .as_deref()
+            .unwrap_or_else(|| container_id.get(..12).unwrap_or(container_id))
     }
 
     /// Returns whether the spec has a mount with `path` as its target.
     pub fn has_mount(&self, path: &str) -> bool {
-        self.options.mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(path))
+        self.options
+            .mounts
+            .iter()
+            .any(|mount| Path::new(&mount.target) == Path::new(path))
     }
 
     /// Returns the container's labels. For a service's task, Swarm's `com.docker.swarm.*` labels are added and override
     /// those in the spec, so that a spec cannot impersonate another task.
     pub fn container_labels(&self) -> BTreeMap<String, String> {
         let variable = |name: &str| {
-            let value = self.env.iter().rev().find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
+            let value = self
+                .env
+                .iter()
+                .rev()
+                .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
             value.unwrap_or_default().to_owned()
         };
         let swarm = [
@@ -262,12 +273,24 @@ pub fn signal_number(text: &str) -> Option<i32> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     if let Some(rest) = name.strip_prefix("RTMIN") {
-        let offset = if rest.is_empty() { 0 } else { rest.strip_prefix('+')?.parse::<i32>().ok()? };
-        return SIGRTMIN.checked_add(offset).filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
+        let offset = if rest.is_empty() {
+            0
+        } else {
+            rest.strip_prefix('+')?.parse::<i32>().ok()?
+        };
+        return SIGRTMIN
+            .checked_add(offset)
+            .filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
     }
     if let Some(rest) = name.strip_prefix("RTMAX") {
-        let offset = if rest.is_empty() { 0 } else { rest.strip_prefix('-')?.parse::<i32>().ok()? };
-        return SIGNAL_MAX.checked_sub(offset).filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
+        let offset = if rest.is_empty() {
+            0
+        } else {
+            rest.strip_prefix('-')?.parse::<i32>().ok()?
+        };
+        return SIGNAL_MAX
+            .checked_sub(offset)
+            .filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
     }
     let name = match name {
         "CLD" => "CHLD",
@@ -275,13 +298,17 @@ pub fn signal_number(text: &str) -> Option<i32> {
         "POLL" => "IO",
         name => name,
     };
-    format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)
+    format!("SIG{name}")
+        .parse::<Signal>()
+        .ok()
+        .map(|signal| signal as i32)
 }
 
 /// Returns the kernel's limit on the number of processes and threads, or `None` if it cannot be read.
 pub(crate) fn kernel_pids_limit() -> Option<u64> {
-    let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"].into_iter().filter_map(number).min()
+    let pids = procfs::sys::kernel::pid_max().ok().map(i32::cast_unsigned);
+    let threads = procfs::sys::kernel::threads_max().ok();
+    pids.into_iter().chain(threads).min().map(u64::from)
 }
 
 /// Returns the process limit of a task that sets none. It is half of the kernel's limit, so that a fork bomb leaves
@@ -292,7 +319,9 @@ pub fn default_pids_limit() -> Option<u64> {
 
 /// Returns the maximum number of processes and threads of a task with these `resources`.
 pub(crate) fn pids_limit(resources: &Resources) -> Option<u64> {
-    Some(resources.pids_limit).filter(|limit| *limit > 0).or_else(default_pids_limit)
+    Some(resources.pids_limit)
+        .filter(|limit| *limit > 0)
+        .or_else(default_pids_limit)
 }
 
 /// Returns a task's default `core` ulimit. It disables core dumps, which could write secrets to the node's disk.
@@ -303,7 +332,11 @@ pub(crate) fn default_core_limit() -> Ulimit {
     let is_stuck_at_zero = getrlimit(Resource::RLIMIT_CORE).is_ok_and(|(_, hard)| hard == 0)
         && capability_is_in_bounding_set(CapabilitySet::SYS_RESOURCE) == Ok(false);
     let bytes = i64::from(!is_stuck_at_zero);
-    Ulimit { name: "core".to_owned(), soft: bytes, hard: bytes }
+    Ulimit {
+        name: "core".to_owned(),
+        soft: bytes,
+        hard: bytes,
+    }
 }
 
 #[cfg(test)]
@@ -312,7 +345,14 @@ mod tests {
 
     #[test]
     fn signal_names_and_numbers_are_parsed() {
-        let known = [("SIGINT", 2), ("int", 2), ("9", 9), ("SIGQUIT", 3), ("37", 37), ("SIGRTMIN+3", 37)];
+        let known = [
+            ("SIGINT", 2),
+            ("int", 2),
+            ("9", 9),
+            ("SIGQUIT", 3),
+            ("37", 37),
+            ("SIGRTMIN+3", 37),
+        ];
         let rare = [("SIGRTMAX", 64), ("RTMAX-2", 62), ("SIGIOT", 6)];
         for (text, number) in known.into_iter().chain(rare) {
             assert_eq!(signal_number(text), Some(number), "{text}");

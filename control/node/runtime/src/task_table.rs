@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::time::Timestamp;
+use mesh_model::id::TaskId;
+use mesh_model::time::Timestamp;
 use mesh_process::essential;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -18,7 +19,6 @@ use crate::blocking::finished;
 use crate::container_events::{ContainerAction, ContainerEvents};
 use crate::error::RuntimeError;
 use crate::grace_period::GracePeriod;
-use crate::mutex::locked;
 use crate::native::clock::now;
 use crate::netns;
 use crate::sockets::Connections;
@@ -85,7 +85,9 @@ impl<R: Record> TaskEntry<R> {
             RunState::Exited { code } => return Ok(Some(code)),
             RunState::Running { .. } => {}
         }
-        let left = self.grace.begin(dir, self.record.parts().0.stop_grace_period, || send(stop_signal))?;
+        let left = self
+            .grace
+            .begin(dir, self.record.parts().0.stop_grace_period, || send(stop_signal))?;
         match timeout(left, self.exited()).await {
             Ok(code) => Ok(Some(code)),
             Err(_) => self.kill(send).await.map(Some),
@@ -95,7 +97,8 @@ impl<R: Record> TaskEntry<R> {
     /// Marks the adopted task in `dir` as interrupted if an earlier daemon has sent its stop signal. Its exit status
     /// then does not show that it has finished its work.
     pub fn recall_stop(&self, dir: &Path) {
-        self.is_interrupted.store(GracePeriod::has_begun(dir), Ordering::Relaxed);
+        self.is_interrupted
+            .store(GracePeriod::has_begun(dir), Ordering::Relaxed);
     }
 
     /// Kills the task's main process by calling `send` with `SIGKILL`. This ends all processes in the task's PID
@@ -103,7 +106,9 @@ impl<R: Record> TaskEntry<R> {
     pub async fn kill(&self, send: impl Fn(i32) -> Result<(), RuntimeError>) -> Result<i32, RuntimeError> {
         send(nix::libc::SIGKILL)?;
         let (task, seconds) = (self.record.parts().0.id, KILL_TIMEOUT.as_secs());
-        timeout(KILL_TIMEOUT, self.exited()).await.map_err(|_| RuntimeError::Unkillable { task, seconds })
+        timeout(KILL_TIMEOUT, self.exited())
+            .await
+            .map_err(|_| RuntimeError::Unkillable { task, seconds })
     }
 }
 
@@ -119,7 +124,12 @@ pub struct TaskTable<R> {
 impl<R: Record> TaskTable<R> {
     pub fn new() -> Self {
         let (entries, locks, subscribers, container_events) = Default::default();
-        Self { entries, locks, subscribers, container_events }
+        Self {
+            entries,
+            locks,
+            subscribers,
+            container_events,
+        }
     }
 
     /// Runs the future `step` while holding the lock for `task`, so that two calls for the same task never overlap.
@@ -130,7 +140,7 @@ impl<R: Record> TaskTable<R> {
         step: impl Future<Output = Result<T, RuntimeError>> + Send + 'static,
     ) -> Result<T, RuntimeError> {
         let lock = {
-            let mut locks = locked(&self.locks);
+            let mut locks = self.locks.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(&task).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(task, Arc::downgrade(&lock));
@@ -146,7 +156,11 @@ impl<R: Record> TaskTable<R> {
 
     /// Returns a task in any state. Fails if the task does not exist.
     pub fn get(&self, task: TaskId) -> Result<Arc<TaskEntry<R>>, RuntimeError> {
-        locked(&self.entries).get(&task).cloned().ok_or(RuntimeError::NoSuchTask { task })
+        self.entries
+            .lock()
+            .get(&task)
+            .cloned()
+            .ok_or(RuntimeError::NoSuchTask { task })
     }
 
     /// Returns the table entry of `task`. Fails if the task is unknown or has already been started.
@@ -166,14 +180,18 @@ impl<R: Record> TaskTable<R> {
             RunState::Running { .. } => "running",
             RunState::Exited { .. } => "exited",
         };
-        if state == needed { Ok(entry) } else { Err(RuntimeError::WrongState { task, state, needed }) }
+        if state == needed {
+            Ok(entry)
+        } else {
+            Err(RuntimeError::WrongState { task, state, needed })
+        }
     }
 
     /// Returns all tasks.
     pub fn list(&self) -> Vec<ExistingTask> {
         let describe = |entry: &Arc<TaskEntry<R>>| {
-            let ((launch, prepared, image, created), (state, times)) =
-                (entry.record.parts(), entry.state.borrow().clone());
+            let (launch, prepared, image, created) = entry.record.parts();
+            let (state, times) = entry.state.borrow().clone();
             ExistingTask {
                 launch: launch.clone(),
                 prepared: prepared.clone(),
@@ -184,7 +202,13 @@ impl<R: Record> TaskTable<R> {
                 times,
             }
         };
-        locked(&self.entries).values().map(describe).collect()
+        self.entries.lock().values().map(describe).collect()
+    }
+
+    /// Returns the table entries of the running tasks.
+    pub fn all_running(&self) -> Vec<Arc<TaskEntry<R>>> {
+        let is_running = |entry: &&Arc<TaskEntry<R>>| matches!(entry.state(), RunState::Running { .. });
+        self.entries.lock().values().filter(is_running).cloned().collect()
     }
 
     /// Counts the connections in the task's network namespace.
@@ -197,7 +221,8 @@ impl<R: Record> TaskTable<R> {
 
     /// Adds a task that was created before the daemon restarted. Does not publish an event.
     pub fn adopt(&self, record: R, state: RunState, times: RunTimes) -> Arc<TaskEntry<R>> {
-        let (task, state) = (record.parts().0.id, watch::Sender::new((state, times)));
+        let task = record.parts().0.id;
+        let state = watch::Sender::new((state, times));
         let entry = Arc::new(TaskEntry {
             record,
             state,
@@ -205,7 +230,7 @@ impl<R: Record> TaskTable<R> {
             is_interrupted: AtomicBool::new(false),
             watcher: Mutex::default(),
         });
-        locked(&self.entries).insert(task, Arc::clone(&entry));
+        self.entries.lock().insert(task, Arc::clone(&entry));
         entry
     }
 
@@ -218,13 +243,22 @@ impl<R: Record> TaskTable<R> {
     /// Records that the task's main process has started.
     pub fn set_running(&self, entry: &TaskEntry<R>, pid: u32) {
         self.publish_container_event(ContainerAction::Start, &entry.record);
-        entry.state.send_replace((RunState::Running { pid }, RunTimes { started: Some(now()), ended: None }));
+        entry.state.send_replace((
+            RunState::Running { pid },
+            RunTimes {
+                started: Some(now()),
+                ended: None,
+            },
+        ));
     }
 
     /// Records and publishes [`RuntimeEvent::Interrupted`].
     pub async fn set_interrupted(&self, entry: &TaskEntry<R>) {
         entry.is_interrupted.store(true, Ordering::Relaxed);
-        self.publish(RuntimeEvent::Interrupted { task: entry.record.parts().0.id }).await;
+        self.publish(RuntimeEvent::Interrupted {
+            task: entry.record.parts().0.id,
+        })
+        .await;
     }
 
     /// Records that the task has exited, and notifies the subscribers.
@@ -242,7 +276,7 @@ impl<R: Record> TaskTable<R> {
 
     /// Removes a task from the table, if it is there.
     pub fn remove(&self, task: TaskId) {
-        let removed = locked(&self.entries).remove(&task);
+        let removed = self.entries.lock().remove(&task);
         if let Some(entry) = removed {
             self.publish_container_event(ContainerAction::Destroy, &entry.record);
         }
@@ -251,17 +285,19 @@ impl<R: Record> TaskTable<R> {
     /// Returns a receiver for all runtime events that are published from now on.
     pub fn subscribe(&self) -> mpsc::Receiver<RuntimeEvent> {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-        locked(&self.subscribers).push(sender);
+        self.subscribers.lock().push(sender);
         receiver
     }
 
     /// Sends an event to all subscribers. Waits for a subscriber whose queue is full.
     pub async fn publish(&self, event: RuntimeEvent) {
-        let subscribers = locked(&self.subscribers).clone();
+        let subscribers = self.subscribers.lock().clone();
         for subscriber in subscribers {
             let _closed = subscriber.send(event.clone()).await;
         }
-        locked(&self.subscribers).retain(|subscriber| !subscriber.is_closed());
+        self.subscribers
+            .lock()
+            .retain(|subscriber| !subscriber.is_closed());
     }
 
     fn publish_container_event(&self, action: ContainerAction, record: &R) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use minicbor::{Decode, Encode};
 
 /// A sample of a task's resource usage. Counters are cumulative since the task's start.

@@ -2,29 +2,33 @@
 
 pub mod anonymous;
 mod marks;
+pub mod places;
 mod stamp;
 pub mod transfer;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
 pub use mesh_archive::tree::{Footprint, footprint};
-use mesh_core::object::Stamp;
-use mesh_core::spec::Labels;
-use mesh_core::time::Timestamp;
+use mesh_model::object::Stamp;
+use mesh_model::spec::Labels;
+use mesh_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub use self::marks::{Marks, STALE_LABEL};
 pub use self::stamp::report;
 pub(crate) use self::stamp::{Stage, check_stamps, read_stamp};
+pub use self::writes::WriteWatch;
+pub(crate) use self::writes::{record_fill, record_first_fill};
 use crate::error::RuntimeError;
 pub use crate::files::disk_usage;
 
 /// Name of the built-in volume driver, which stores volumes on the node.
 pub const LOCAL: &str = "local";
 
-pub use mesh_core::label::CORRUPT as CORRUPT_LABEL;
+pub use mesh_model::label::CORRUPT as CORRUPT_LABEL;
 
 /// The definition of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,12 +59,16 @@ pub struct Volume {
 impl VolumeSpec {
     /// Returns the name of the volume driver, which defaults to [`LOCAL`].
     pub fn driver(&self) -> &str {
-        if self.driver.is_empty() { LOCAL } else { &self.driver }
+        if self.driver.is_empty() {
+            LOCAL
+        } else {
+            &self.driver
+        }
     }
 
-    /// Returns whether the volume is a plain directory on the node. Only such a volume can be moved or backed up.
+    /// Returns whether the volume is a directory that the runtime manages. Only such a volume can be moved.
     pub fn is_plain(&self) -> bool {
-        self.driver() == LOCAL && self.driver_options.is_empty()
+        self.backing() == mesh_model::data::Backing::Plain
     }
 }
 

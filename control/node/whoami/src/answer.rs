@@ -22,7 +22,9 @@ impl Identity {
         for (key, variable) in FROM_ENVIRONMENT {
             fields.push((key, env::var(variable).unwrap_or_default()));
         }
-        let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+        let hostname = nix::unistd::gethostname()
+            .ok()
+            .and_then(|name| name.into_string().ok());
         fields.push(("hostname", hostname.unwrap_or_default()));
         Self(fields)
     }
@@ -50,7 +52,10 @@ impl Answer {
 
     /// Formats the fields as a JSON object with string values.
     pub fn json(&self) -> String {
-        let fields = self.0.iter().map(|(key, value)| ((*key).to_owned(), value.clone().into()));
+        let fields = self
+            .0
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), value.clone().into()));
         let mut text = serde_json::Value::Object(fields.collect()).to_string();
         text.push('\n');
         text

@@ -49,7 +49,11 @@ impl Body for Content {
                 *left -= u64::try_from(length).unwrap_or(*left);
                 Bytes::from_static(&CHUNK[..length])
             }
-            Self::Ticks { interval, until, count } => {
+            Self::Ticks {
+                interval,
+                until,
+                count,
+            } => {
                 if ready!(interval.poll_tick(context)) < *until {
                     *count += 1;
                     Bytes::from(format!("n={count}\n"))

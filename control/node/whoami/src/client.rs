@@ -42,16 +42,28 @@ impl Received {
 /// Sends the requests and returns exit status 1 if any failed. Fails if the URL is invalid.
 pub fn get(options: &Get) -> io::Result<ExitCode> {
     let uri = parse(&options.url)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let failures = runtime.block_on(run(options, &uri))?;
-    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failures == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Parses an HTTP URL, whose scheme is optional.
 pub fn parse(url: &str) -> io::Result<Uri> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{url:?}: {reason}"));
-    let full = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let uri: Uri = full.parse().map_err(|_| invalid("invalid URL; expected a form such as http://web/"))?;
+    let full = if url.contains("://") {
+        url.to_owned()
+    } else {
+        format!("http://{url}")
+    };
+    let uri: Uri = full
+        .parse()
+        .map_err(|_| invalid("invalid URL; expected a form such as http://web/"))?;
     match (uri.scheme_str(), uri.host()) {
         (Some("http"), Some(_)) => Ok(uri),
         _ => Err(invalid("only http:// URLs are supported")),
@@ -70,13 +82,20 @@ async fn run(options: &Get, uri: &Uri) -> io::Result<u32> {
         }
         let begun = Instant::now();
         let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "request timed out"));
-        let outcome = timeout(options.timeout, send_one(options, uri, number)).await.unwrap_or_else(late);
+        let outcome = timeout(options.timeout, send_one(options, uri, number))
+            .await
+            .unwrap_or_else(late);
         let time = format!("{:.1}ms", begun.elapsed().as_secs_f64() * 1000.0);
         let (good, line) = match &outcome {
             Ok(received) => {
                 tasks.extend(received.task().map(str::to_owned));
-                let status = received.status.map_or(String::new(), |status| format!("{} ", status.as_u16()));
-                (received.ok(), format!("{number} {status}{time} {}", received.text))
+                let status = received
+                    .status
+                    .map_or(String::new(), |status| format!("{} ", status.as_u16()));
+                (
+                    received.ok(),
+                    format!("{number} {status}{time} {}", received.text),
+                )
             }
             Err(error) => (false, format!("{number} failed {time} {error}")),
         };
@@ -98,7 +117,11 @@ fn resolve(uri: &Uri) -> io::Result<SocketAddr> {
 
 async fn send_one(options: &Get, uri: &Uri, number: u32) -> io::Result<Received> {
     let to = resolve(uri)?;
-    if options.udp { datagram(to, number).await } else { request(options.upload, uri, to).await }
+    if options.udp {
+        datagram(to, number).await
+    } else {
+        request(options.upload, uri, to).await
+    }
 }
 
 /// Returns whether a GET request to `uri` succeeds within [`UPSTREAM_TIMEOUT`].
@@ -109,14 +132,18 @@ pub async fn call_upstream(uri: Uri) -> bool {
         let to = tokio::task::spawn_blocking(move || resolve(&resolved)).await??;
         request(None, &uri, to).await
     };
-    timeout(UPSTREAM_TIMEOUT, call).await.is_ok_and(|received| received.is_ok_and(|received| received.ok()))
+    timeout(UPSTREAM_TIMEOUT, call)
+        .await
+        .is_ok_and(|received| received.is_ok_and(|received| received.ok()))
 }
 
 async fn request(upload: Option<u64>, uri: &Uri, to: SocketAddr) -> io::Result<Received> {
-    let stream =
-        TcpStream::connect(to).await.map_err(|error| with_context(&error, &format!("connect to {to}")))?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let stream = TcpStream::connect(to)
+        .await
+        .map_err(|error| with_context(&error, &format!("connect to {to}")))?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
     let driver = tokio::spawn(connection);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let host = uri.authority().map_or("", |authority| authority.as_str());
@@ -124,8 +151,11 @@ async fn request(upload: Option<u64>, uri: &Uri, to: SocketAddr) -> io::Result<R
         Some(bytes) => (Method::POST, Content::Filler(bytes)),
         None => (Method::GET, Content::Filler(0)),
     };
-    let request =
-        Request::builder().method(method).uri(path).header("host", host).header("connection", "close");
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", host)
+        .header("connection", "close");
     let request = request.body(content).map_err(io::Error::other)?;
     let response = sender.send_request(request).await.map_err(io::Error::other)?;
     let status = Some(response.status());
@@ -145,20 +175,33 @@ async fn read(mut body: hyper::body::Incoming) -> Result<String, hyper::Error> {
             text.extend_from_slice(data);
         }
     }
-    Ok(if length > TEXT_MAX { format!("bytes={length}") } else { one_line(&text) })
+    Ok(if length > TEXT_MAX {
+        format!("bytes={length}")
+    } else {
+        one_line(&text)
+    })
 }
 
 fn one_line(text: &[u8]) -> String {
-    String::from_utf8_lossy(text).lines().collect::<Vec<_>>().join(" ")
+    String::from_utf8_lossy(text)
+        .lines()
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Sends one datagram and waits for the echo. Fails if the response does not end with the payload that was sent.
 async fn datagram(to: SocketAddr, number: u32) -> io::Result<Received> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
     // Connect the UDP socket, so that it discards responses from any address other than `to`.
-    socket.connect(to).await.map_err(|error| with_context(&error, &format!("send to {to}")))?;
+    socket
+        .connect(to)
+        .await
+        .map_err(|error| with_context(&error, &format!("send to {to}")))?;
     let sent = format!("echo={number}");
-    socket.send(sent.as_bytes()).await.map_err(|error| with_context(&error, &format!("send to {to}")))?;
+    socket
+        .send(sent.as_bytes())
+        .await
+        .map_err(|error| with_context(&error, &format!("send to {to}")))?;
     let mut buffer = vec![0; 65_536];
     let length = socket
         .recv(&mut buffer)
@@ -186,9 +229,15 @@ mod tests {
     #[test]
     fn url_scheme_is_optional_but_must_be_http() {
         let uri = parse("web:8080").expect("authority only");
-        assert_eq!((uri.host(), uri.port_u16(), uri.path()), (Some("web"), Some(8080), "/"));
+        assert_eq!(
+            (uri.host(), uri.port_u16(), uri.path()),
+            (Some("web"), Some(8080), "/")
+        );
         let uri = parse("http://10.0.0.2/stream?seconds=1").expect("full URL");
-        assert_eq!(uri.path_and_query().map(ToString::to_string).as_deref(), Some("/stream?seconds=1"));
+        assert_eq!(
+            uri.path_and_query().map(ToString::to_string).as_deref(),
+            Some("/stream?seconds=1")
+        );
         for url in ["https://web/", "", "http://"] {
             assert!(parse(url).is_err(), "{url:?}");
         }

@@ -16,7 +16,11 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 /// Any other path returns the task's identity as key=value lines, or as JSON if the request has the header Accept:
 /// application/json. A UDP datagram is answered with the same lines, followed by its own payload.
 #[derive(Debug, Parser)]
-#[command(name = "whoami", args_conflicts_with_subcommands = true, disable_version_flag = true)]
+#[command(
+    name = "whoami",
+    args_conflicts_with_subcommands = true,
+    disable_version_flag = true
+)]
 pub struct Options {
     /// The client subcommand. Without one, the program runs the server.
     #[command(subcommand)]
@@ -154,7 +158,9 @@ pub struct Ping {
 
 /// Parses a duration such as `100ms`, `5s`, `1.5m` or `2h`. A number without a unit is in seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let end = text
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
     let scale = match unit {
         "ms" => 0.001,
@@ -178,9 +184,14 @@ pub fn http_port(args: &[String], env: &[String]) -> Option<u16> {
     let command = Options::command().mut_args(|arg| arg.env(None::<&str>));
     let words = std::iter::once("whoami").chain(args.iter().map(String::as_str));
     let matches = command.try_get_matches_from(words).ok()?;
-    let options = Options::from_arg_matches(&matches).ok().filter(|options| options.mode.is_none())?;
+    let options = Options::from_arg_matches(&matches)
+        .ok()
+        .filter(|options| options.mode.is_none())?;
     let given = matches.value_source("port") == Some(ValueSource::CommandLine);
-    let variable = env.iter().rev().find_map(|entry| entry.strip_prefix("WHOAMI_PORT="));
+    let variable = env
+        .iter()
+        .rev()
+        .find_map(|entry| entry.strip_prefix("WHOAMI_PORT="));
     let port = match variable.filter(|_| !given) {
         Some(text) => text.parse().ok()?,
         None => options.serve.port,

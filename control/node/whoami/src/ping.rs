@@ -27,12 +27,27 @@ pub fn ping(options: &Ping) -> io::Result<ExitCode> {
         Err(_) => lookup(&options.target)?,
     };
     let IpAddr::V4(address) = address else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "ping supports only IPv4 addresses"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "ping supports only IPv4 addresses",
+        ));
     };
-    let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp)?;
-    let fragments = if options.df { Ipv4PathMtuDiscovery::DO } else { Ipv4PathMtuDiscovery::DONT };
+    let socket = socket(
+        AddressFamily::Inet,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::Icmp,
+    )?;
+    let fragments = if options.df {
+        Ipv4PathMtuDiscovery::DO
+    } else {
+        Ipv4PathMtuDiscovery::DONT
+    };
     set_ip_mtu_discover(&socket, fragments)?;
-    connect(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(address, 0)))?;
+    connect(
+        socket.as_raw_fd(),
+        &SockaddrIn::from(SocketAddrV4::new(address, 0)),
+    )?;
     let mut received = 0;
     for sequence in 1..=options.count {
         let begun = Instant::now();
@@ -46,7 +61,11 @@ pub fn ping(options: &Ping) -> io::Result<ExitCode> {
         }
     }
     println!("sent={} received={received}", options.count);
-    Ok(if received == options.count { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if received == options.count {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Sends one echo request and returns the length of the reply in bytes. The kernel fills in the identifier and
@@ -63,7 +82,10 @@ fn echo(socket: &OwnedFd, sequence: u16, options: &Ping) -> io::Result<usize> {
         let left = deadline.saturating_duration_since(Instant::now());
         let wait = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
         if left.is_zero()
-            || poll(&mut [PollFd::new(std::os::fd::AsFd::as_fd(socket), PollFlags::POLLIN)], wait)? == 0
+            || poll(
+                &mut [PollFd::new(std::os::fd::AsFd::as_fd(socket), PollFlags::POLLIN)],
+                wait,
+            )? == 0
         {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "request timed out"));
         }

@@ -44,7 +44,11 @@ pub fn resolve(options: &Resolve) -> io::Result<ExitCode> {
     let answer = query_servers(&servers, &name, options.kind.into())?;
     let records = records(&answer, options.kind.into());
     if records.is_empty() {
-        println!("{}: {}", options.name, describe_response_code(answer.metadata.response_code));
+        println!(
+            "{}: {}",
+            options.name,
+            describe_response_code(answer.metadata.response_code)
+        );
         return Ok(ExitCode::FAILURE);
     }
     for record in records {
@@ -69,9 +73,14 @@ pub fn lookup(name: &str) -> io::Result<IpAddr> {
 }
 
 fn parse_name(text: &str) -> io::Result<Name> {
-    let mut name =
-        Name::from_ascii(text).ok().filter(|name| name.iter().next().is_some()).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidInput, format!("{text:?} is not a valid DNS name"))
+    let mut name = Name::from_ascii(text)
+        .ok()
+        .filter(|name| name.iter().next().is_some())
+        .ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("{text:?} is not a valid DNS name"),
+            )
         })?;
     name.set_fqdn(true);
     Ok(name)
@@ -79,7 +88,10 @@ fn parse_name(text: &str) -> io::Result<Name> {
 
 /// Returns the answer records of type `kind` as text, skipping others such as CNAME records.
 fn records(answer: &Message, kind: RecordType) -> Vec<String> {
-    let records = answer.answers.iter().filter(|record| record.record_type() == kind);
+    let records = answer
+        .answers
+        .iter()
+        .filter(|record| record.record_type() == kind);
     let text = records.map(|record| match &record.data {
         RData::PTR(name) => name.to_string().trim_end_matches('.').to_owned(),
         data => data.to_string(),
@@ -101,14 +113,19 @@ fn in_hosts(hosts: &str, name: &str) -> Option<IpAddr> {
     hosts.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         let address: Ipv4Addr = words.next()?.parse().ok()?;
-        words.any(|word| word.eq_ignore_ascii_case(name)).then_some(IpAddr::V4(address))
+        words
+            .any(|word| word.eq_ignore_ascii_case(name))
+            .then_some(IpAddr::V4(address))
     })
 }
 
 fn name_servers(conf: &str) -> Vec<IpAddr> {
     let servers = conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next())??.parse().ok()
+        (words.next() == Some("nameserver"))
+            .then(|| words.next())??
+            .parse()
+            .ok()
     });
     servers.collect()
 }
@@ -136,7 +153,9 @@ fn over_udp(server: SocketAddr, question: &Message) -> io::Result<Message> {
     let deadline = Instant::now() + TIMEOUT;
     let mut buffer = [0; ANSWER_MAX];
     loop {
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        let left = deadline
+            .saturating_duration_since(Instant::now())
+            .max(Duration::from_millis(1));
         socket.set_read_timeout(Some(left))?;
         let length = socket.recv(&mut buffer)?;
         // Ignore datagrams that are malformed or are not a response to this query.
@@ -188,7 +207,11 @@ mod tests {
     fn answer(asked: &str, kind: RecordType, records: Vec<RData>) -> Message {
         let mut message = Message::response(7, OpCode::Query);
         message.add_query(Query::query(name(asked), kind));
-        message.add_answers(records.into_iter().map(|data| Record::from_rdata(name(asked), 5, data)));
+        message.add_answers(
+            records
+                .into_iter()
+                .map(|data| Record::from_rdata(name(asked), 5, data)),
+        );
         message
     }
 
@@ -217,7 +240,10 @@ mod tests {
         let mut missing = answer("no", RecordType::A, vec![]);
         missing.metadata.response_code = ResponseCode::NXDomain;
         let missing = parsed(&missing);
-        assert_eq!(describe_response_code(missing.metadata.response_code), "no such name");
+        assert_eq!(
+            describe_response_code(missing.metadata.response_code),
+            "no such name"
+        );
         assert!(records(&missing, RecordType::A).is_empty());
         let mut cut = answer("web", RecordType::A, vec![]);
         cut.metadata.truncation = true;
@@ -226,16 +252,24 @@ mod tests {
 
     #[test]
     fn malformed_and_mismatched_responses_are_ignored() {
-        let message = answer("web", RecordType::A, vec![address(2)]).to_vec().expect("encode");
+        let message = answer("web", RecordType::A, vec![address(2)])
+            .to_vec()
+            .expect("encode");
         let other = Message::new(8, MessageType::Query, OpCode::Query);
         assert!(parse_answer(&message, &other).is_none(), "mismatched ID");
         for length in 0..message.len() {
-            assert!(parse_answer(&message[..length], &question()).is_none(), "truncated to {length} bytes");
+            assert!(
+                parse_answer(&message[..length], &question()).is_none(),
+                "truncated to {length} bytes"
+            );
         }
         let mut looping = message.clone();
         let pointer = looping.len() - 16;
         looping[pointer + 1] = u8::try_from(pointer).expect("short");
-        assert!(parse_answer(&looping, &question()).is_none(), "compression pointer loop");
+        assert!(
+            parse_answer(&looping, &question()).is_none(),
+            "compression pointer loop"
+        );
     }
 
     #[test]
@@ -253,6 +287,9 @@ mod tests {
         assert_eq!(in_hosts(hosts, "web"), None);
         let reverse = |address: &str| Name::from(address.parse::<IpAddr>().expect("address")).to_string();
         assert_eq!(reverse("10.0.1.2"), "2.1.0.10.in-addr.arpa.");
-        assert_eq!(reverse("fd00::1a"), format!("a.1.{}0.0.d.f.ip6.arpa.", "0.".repeat(26)));
+        assert_eq!(
+            reverse("fd00::1a"),
+            format!("a.1.{}0.0.d.f.ip6.arpa.", "0.".repeat(26))
+        );
     }
 }

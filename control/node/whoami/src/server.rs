@@ -53,7 +53,9 @@ struct Server {
 /// Runs the server until SIGTERM or SIGINT, and then finishes the requests in progress. The options `--fail-start` and
 /// `--exit-after` make the server exit without a signal. Fails if a port cannot be bound.
 pub fn serve(options: &Serve) -> io::Result<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(run(options))
 }
 
@@ -81,10 +83,20 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
     let udp_port = options.udp_port.unwrap_or(options.port);
     let echo = udp::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, udp_port))).await?;
     let has_ipv6 = !options.ipv4_only && TcpSocket::new_v6().is_ok();
-    let ipv6_echo = has_ipv6.then(|| udp::bind_ipv6(echo.local_addr()?.port())).transpose()?;
-    let any = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
+    let ipv6_echo = has_ipv6
+        .then(|| udp::bind_ipv6(echo.local_addr()?.port()))
+        .transpose()?;
+    let any = if has_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    };
     let listener = listen(SocketAddr::new(any, options.port))?;
-    println!("whoami: listening on tcp {} udp {}", listener.local_addr()?, echo.local_addr()?);
+    println!(
+        "whoami: listening on tcp {} udp {}",
+        listener.local_addr()?,
+        echo.local_addr()?
+    );
     let server = Arc::new(Server {
         identity: identity.clone(),
         options: options.clone(),
@@ -107,7 +119,11 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    let socket = if address.is_ipv6() {
+        TcpSocket::new_v6()
+    } else {
+        TcpSocket::new_v4()
+    }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -169,13 +185,16 @@ impl Server {
             Box::pin(async move {
                 let mut response = server.respond(request, client).await;
                 if *closing.borrow() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                    response
+                        .headers_mut()
+                        .insert(CONNECTION, HeaderValue::from_static("close"));
                 }
                 Ok::<_, Infallible>(response)
             })
         });
-        let mut connection =
-            http1::Builder::new().half_close(true).serve_connection(TokioIo::new(stream), service);
+        let mut connection = http1::Builder::new()
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
         let (mut shutdown_started, mut grace_period) = (false, pin!(grace_period(closing.clone())));
         let served = poll_fn(|context| {
             if !shutdown_started && grace_period.as_mut().poll(context).is_ready() {
@@ -192,12 +211,20 @@ impl Server {
     }
 
     async fn respond(&self, request: Request<Incoming>, client: SocketAddr) -> Response<Content> {
-        let header = |name| request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let header = |name| {
+            request
+                .headers()
+                .get(name)
+                .and_then(|value: &HeaderValue| value.to_str().ok())
+        };
         let json = header(ACCEPT).is_some_and(|accept| accept.contains("application/json"));
         let host = header(HOST).unwrap_or_default().to_owned();
         let (method, uri) = (request.method().clone(), request.uri().clone());
-        let mut fields =
-            vec![("client", client.to_string()), ("host", host), ("path", uri.path().to_owned())];
+        let mut fields = vec![
+            ("client", client.to_string()),
+            ("host", host),
+            ("path", uri.path().to_owned()),
+        ];
         let query = |key: &str| {
             let pairs = uri.query().unwrap_or_default().split('&');
             pairs
@@ -212,7 +239,10 @@ impl Server {
                 Ok(count) => plain(StatusCode::OK, Content::Filler(count)),
                 Err(_) => bad_request("parameter n must be a number of bytes"),
             },
-            (_, "/stream") => ticks(query("seconds").unwrap_or("60"), query("interval").unwrap_or("100ms")),
+            (_, "/stream") => ticks(
+                query("seconds").unwrap_or("60"),
+                query("interval").unwrap_or("100ms"),
+            ),
             (Method::POST, "/upload") => match count(request.into_body()).await {
                 Ok(bytes) => {
                     fields.push(("bytes", bytes.to_string()));
@@ -234,7 +264,12 @@ impl Server {
 
     /// Applies `--delay`, `--upstream` and `--fail-percent` to a request, and returns the status of its response.
     async fn simulate_work(&self) -> StatusCode {
-        let Serve { delay, upstream, fail_percent, .. } = &self.options;
+        let Serve {
+            delay,
+            upstream,
+            fail_percent,
+            ..
+        } = &self.options;
         let number = self.requests.fetch_add(1, Ordering::Relaxed) + 1;
         if !delay.is_zero() {
             sleep(*delay).await;
@@ -250,13 +285,20 @@ impl Server {
     }
 
     fn health(&self) -> Response<Content> {
-        let over = self.options.fail_health_after.is_some_and(|after| self.started.elapsed() >= after);
+        let over = self
+            .options
+            .fail_health_after
+            .is_some_and(|after| self.started.elapsed() >= after);
         let status = match StatusCode::from_u16(self.health.load(Ordering::Relaxed)) {
             Ok(forced) => forced,
             Err(_) if self.options.fail_health || over => StatusCode::SERVICE_UNAVAILABLE,
             Err(_) => StatusCode::OK,
         };
-        let health_text = if status.is_success() { "ok\n" } else { "unhealthy\n" };
+        let health_text = if status.is_success() {
+            "ok\n"
+        } else {
+            "unhealthy\n"
+        };
         plain(status, health_text.to_owned().into())
     }
 
@@ -283,7 +325,11 @@ async fn grace_period(mut closing: watch::Receiver<bool>) {
 /// can destroy a response that the client has not read yet (RFC 9112 section 9.6).
 async fn close(mut stream: TcpStream) {
     if stream.shutdown().await.is_ok() {
-        let _cut = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+        let _cut = timeout(
+            CLOSE_TIMEOUT,
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+        )
+        .await;
     }
 }
 
@@ -291,7 +337,14 @@ fn ticks(seconds: &str, every: &str) -> Response<Content> {
     match (duration(seconds), duration(every)) {
         (Ok(length), Ok(every)) if !every.is_zero() => {
             let (interval, until) = (interval(every), Instant::now() + length);
-            plain(StatusCode::OK, Content::Ticks { interval, until, count: 0 })
+            plain(
+                StatusCode::OK,
+                Content::Ticks {
+                    interval,
+                    until,
+                    count: 0,
+                },
+            )
         }
         _ => bad_request(
             "the parameters `seconds` and `interval` must be durations such as 60s or 100ms, and \
@@ -313,7 +366,9 @@ fn respond_with(answer: &Answer, json: bool) -> Response<Content> {
     let text = if json { answer.json() } else { answer.lines() };
     let mut response = plain(StatusCode::OK, text.into());
     if json {
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     response
 }
@@ -325,6 +380,9 @@ fn bad_request(reason: &str) -> Response<Content> {
 fn plain(status: StatusCode, content: Content) -> Response<Content> {
     let mut response = Response::new(content);
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }

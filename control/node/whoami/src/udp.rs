@@ -36,8 +36,15 @@ pub async fn echo(socket: &UdpSocket, identity: &Identity) -> io::Result<()> {
         socket.readable().await?;
         let received = socket.try_io(Interest::READABLE, || receive(socket, &mut buffer));
         // Ignore receive errors, such as `WouldBlock` or a missing sender address.
-        let Ok((length, client, to)) = received else { continue };
-        let _lost = reply(socket, &answer(identity, client.into(), &buffer[..length]), client, to);
+        let Ok((length, client, to)) = received else {
+            continue;
+        };
+        let _lost = reply(
+            socket,
+            &answer(identity, client.into(), &buffer[..length]),
+            client,
+            to,
+        );
     }
 }
 
@@ -62,13 +69,18 @@ pub async fn echo_ipv6(socket: &UdpSocket, identity: &Identity) -> Infallible {
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         if let Ok((length, client)) = socket.recv_from(&mut buffer).await {
-            let _lost = socket.send_to(&answer(identity, client, &buffer[..length]), client).await;
+            let _lost = socket
+                .send_to(&answer(identity, client, &buffer[..length]), client)
+                .await;
         }
     }
 }
 
 fn answer(identity: &Identity, client: SocketAddr, payload: &[u8]) -> Vec<u8> {
-    let mut text = identity.answer(&[("client", client.to_string())]).lines().into_bytes();
+    let mut text = identity
+        .answer(&[("client", client.to_string())])
+        .lines()
+        .into_bytes();
     text.extend_from_slice(payload);
     text.truncate(DATAGRAM_MAX);
     text
@@ -79,8 +91,12 @@ type Received = (usize, std::net::SocketAddrV4, Option<in_pktinfo>);
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Received> {
     let mut control = nix::cmsg_space!(in_pktinfo);
     let mut slices = [IoSliceMut::new(buffer)];
-    let message =
-        recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut slices, Some(&mut control), MsgFlags::empty())?;
+    let message = recvmsg::<SockaddrIn>(
+        socket.as_raw_fd(),
+        &mut slices,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )?;
     let to = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(info),
         _ => None,
@@ -97,9 +113,18 @@ fn reply(
 ) -> io::Result<()> {
     // Send the reply from the address at which the request arrived. Clear the interface index, so that routing chooses
     // the interface.
-    let source = to.map(|info| in_pktinfo { ipi_ifindex: 0, ..info });
+    let source = to.map(|info| in_pktinfo {
+        ipi_ifindex: 0,
+        ..info
+    });
     let control: Vec<_> = source.iter().map(ControlMessage::Ipv4PacketInfo).collect();
     let client = SockaddrIn::from(client);
-    sendmsg(socket.as_raw_fd(), &[IoSlice::new(text)], &control, MsgFlags::empty(), Some(&client))?;
+    sendmsg(
+        socket.as_raw_fd(),
+        &[IoSlice::new(text)],
+        &control,
+        MsgFlags::empty(),
+        Some(&client),
+    )?;
     Ok(())
 }

@@ -32,7 +32,12 @@ impl Helper for Launch {
     }
 
     fn command_line(&self) -> (&Path, Vec<OsString>) {
-        let Args { node, state, hold, maps } = &self.args;
+        let Args {
+            node,
+            state,
+            hold,
+            maps,
+        } = &self.args;
         let mut line = vec![SUBCOMMAND.into(), "--state".into(), state.into()];
         line.extend(maps.iter().flat_map(|maps| ["--maps".into(), maps.into()]));
         line.extend(node.map(|address| format!("--node={address}").into()));
@@ -41,7 +46,10 @@ impl Helper for Launch {
     }
 
     fn publication(version: u64, table: &Table, previous: Option<&Table>) -> Command {
-        let table = Table { version, ..table.clone() };
+        let table = Table {
+            version,
+            ..table.clone()
+        };
         match previous {
             Some(previous) => Command::Update(previous.diff(&table)),
             None => Command::Publish(table),
@@ -49,11 +57,15 @@ impl Helper for Launch {
     }
 
     fn acknowledgement(reply: CommandReply) -> Option<(u64, Published)> {
-        let CommandReply::Published(published) = reply else { return None };
+        let CommandReply::Published(published) = reply else {
+            return None;
+        };
         Some((published.version, published))
     }
 
     fn can_bind(&self, socket: u8) -> bool {
-        self.args.node.is_some_and(|address| host_listener::can_bind(address, socket))
+        self.args
+            .node
+            .is_some_and(|address| host_listener::can_bind(address, socket))
     }
 }

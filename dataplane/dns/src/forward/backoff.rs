@@ -6,8 +6,9 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::FORWARD_TIMEOUT;
 use super::upstream::RETRANSMIT_INTERVAL;
@@ -44,14 +45,21 @@ struct Second {
 impl Sender {
     fn current_second(&mut self, now: Instant) -> &mut Second {
         if !self.has_sent_within(Duration::from_secs(1), now) {
-            self.seconds.retain(|second| now.duration_since(second.start) < 2 * FORWARD_TIMEOUT);
-            self.seconds.push_front(Second { start: now, sent: 0, late: 0 });
+            self.seconds
+                .retain(|second| now.duration_since(second.start) < 2 * FORWARD_TIMEOUT);
+            self.seconds.push_front(Second {
+                start: now,
+                sent: 0,
+                late: 0,
+            });
         }
         &mut self.seconds[0]
     }
 
     fn has_sent_within(&self, period: Duration, now: Instant) -> bool {
-        self.seconds.front().is_some_and(|second| now.duration_since(second.start) < period)
+        self.seconds
+            .front()
+            .is_some_and(|second| now.duration_since(second.start) < period)
     }
 
     fn is_slowed(&self, now: Instant) -> bool {
@@ -62,7 +70,7 @@ impl Sender {
 impl Backoff {
     /// Returns whether a query of `client` may be forwarded, and counts the query if so.
     pub fn admit(&self, client: IpAddr, now: Instant) -> bool {
-        let mut senders = self.lock();
+        let mut senders = self.0.lock();
         let mut rate = usize::MAX;
         if senders.get(&client).is_none_or(|sender| sender.is_slowed(now)) {
             senders.retain(|_, sender| sender.has_sent_within(DURATION, now));
@@ -80,7 +88,7 @@ impl Backoff {
     /// Records that a query of `client`, which was forwarded at `sent_at`, has been answered or has failed.
     pub fn finished(&self, client: IpAddr, sent_at: Instant, now: Instant) {
         if now.duration_since(sent_at) >= RETRANSMIT_INTERVAL
-            && let Some(sender) = self.lock().get_mut(&client)
+            && let Some(sender) = self.0.lock().get_mut(&client)
             && let Some(second) = sender.seconds.iter_mut().find(|second| second.start <= sent_at)
         {
             second.late += 1;
@@ -88,10 +96,6 @@ impl Backoff {
                 sender.slowed_until = Some(now + DURATION);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, Sender>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -131,6 +135,10 @@ mod tests {
             now += SECOND;
             assert_eq!(send(&backoff, 1, 1000, now), rate);
         }
-        assert_eq!(send(&backoff, 1, 0, now + 29 * SECOND), 1000, "the other tasks are idle");
+        assert_eq!(
+            send(&backoff, 1, 0, now + 29 * SECOND),
+            1000,
+            "the other tasks are idle"
+        );
     }
 }

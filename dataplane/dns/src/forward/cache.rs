@@ -6,13 +6,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncodable as _;
 use hickory_resolver::{ResponseCache, TtlConfig};
+use parking_lot::Mutex;
 
 use super::upstream::UpstreamQuery;
 use crate::index::Upstreams;
@@ -53,7 +53,7 @@ struct SizeClass {
 impl SizeClass {
     /// Returns the cache for an entry of `service` that lasts until `expiry`, and charges the entry to the service.
     fn charge(&self, service: &str, expiry: Instant, now: Instant) -> &ResponseCache {
-        let mut expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expiries = self.expiries.lock();
         if !expiries.contains_key(service) {
             expiries.retain(|_, held| held.iter().any(|Reverse(expiry)| *expiry > now));
         }
@@ -74,7 +74,13 @@ impl Default for Cache {
         Self(SIZE_CLASSES.map(|(size_max, entries)| {
             let [within_share, over_share] =
                 [entries; 2].map(|it| ResponseCache::new(it, TtlConfig::default()));
-            SizeClass { size_max, share: entries / 4, within_share, over_share, expiries: Mutex::default() }
+            SizeClass {
+                size_max,
+                share: entries / 4,
+                within_share,
+                over_share,
+                expiries: Mutex::default(),
+            }
         }))
     }
 }
@@ -83,7 +89,10 @@ impl Cache {
     /// Returns the cached answer, with its TTLs reduced by its age.
     pub fn get(&self, query: &UpstreamQuery, upstreams: &Upstreams, now: Instant) -> Option<Message> {
         let key = key(query, upstreams);
-        let mut caches = self.0.iter().flat_map(|class| [&class.within_share, &class.over_share]);
+        let mut caches = self
+            .0
+            .iter()
+            .flat_map(|class| [&class.within_share, &class.over_share]);
         let mut answer = caches.find_map(|cache| cache.get(&key, now)?.ok())?;
         // Remove the last record, which is not part of the real answer. `Cache::insert` appends this dummy record
         // because its TTL controls when the cache entry expires.
@@ -101,7 +110,9 @@ impl Cache {
         now: Instant,
     ) {
         let kind = query.query.query_type;
-        let Some(seconds) = lifetime(answer, kind).filter(|seconds| *seconds > 0) else { return };
+        let Some(seconds) = lifetime(answer, kind).filter(|seconds| *seconds > 0) else {
+            return;
+        };
         // Store negative responses as positive entries too, because the negative entries of hickory's cache cannot hold
         // a CNAME chain.
         //
@@ -124,8 +135,12 @@ impl Cache {
 /// search domains apply to this query. hickory's cache accepts only a DNS question as its key. The flags are therefore
 /// encoded in the question's class field, which is otherwise always IN.
 fn key(query: &UpstreamQuery, upstreams: &Upstreams) -> Query {
-    let flags =
-        [query.dnssec_ok, query.checking_disabled, upstreams.query_bare_name, upstreams.search.is_empty()];
+    let flags = [
+        query.dnssec_ok,
+        query.checking_disabled,
+        upstreams.query_bare_name,
+        upstreams.search.is_empty(),
+    ];
     let mut key = query.query.clone();
     key.query_class = DNSClass::Unknown(flags.iter().fold(0, |bits, flag| bits << 1 | u16::from(*flag)));
     key
@@ -136,9 +151,12 @@ fn lifetime(answer: &Message, kind: RecordType) -> Option<u32> {
     match answer.metadata.response_code {
         ResponseCode::ServFail => Some(SHORT_TTL),
         _ if answer.metadata.truncation => Some(SHORT_TTL),
-        ResponseCode::NoError if has_type(answer, kind) => {
-            Some(answer.all_sections().map(|record| record.ttl).fold(TTL_MAX, u32::min))
-        }
+        ResponseCode::NoError if has_type(answer, kind) => Some(
+            answer
+                .all_sections()
+                .map(|record| record.ttl)
+                .fold(TTL_MAX, u32::min),
+        ),
         // Cache a negative answer for the smaller of the SOA record's TTL and its MINIMUM field (RFC 2308 section 5).
         ResponseCode::NoError | ResponseCode::NXDomain => {
             let soa = answer.authorities.iter().find_map(|record| match &record.data {

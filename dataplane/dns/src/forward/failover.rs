@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_resolver::net::NetError;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -49,8 +50,11 @@ impl UnresponsiveServers {
     /// An unresponsive server is skipped until its retry is due. It is then included once with a waiting time of zero,
     /// and its next retry is scheduled. If all servers are unresponsive, all are queried as usual.
     fn query_order(&self, servers: &[SocketAddr], now: Instant) -> Vec<(SocketAddr, Duration)> {
-        let mut known = self.lock();
-        if servers.iter().all(|server| known.get(server).is_some_and(|known| known.retry_at.is_some())) {
+        let mut known = self.0.lock();
+        if servers
+            .iter()
+            .all(|server| known.get(server).is_some_and(|known| known.retry_at.is_some()))
+        {
             return servers.iter().map(|server| (*server, RESPONSE_TIMEOUT)).collect();
         }
         let turn = |server: &SocketAddr| match known.get_mut(server).and_then(|known| known.retry_at.as_mut())
@@ -69,7 +73,7 @@ impl UnresponsiveServers {
     /// query was sent. Returns `false` if the server has responded or has been probed since then. Otherwise records
     /// `now` as the time of the last probe and returns `true`.
     fn take_probe(&self, server: SocketAddr, sent_at: Instant, now: Instant) -> bool {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let known = known.entry(server).or_default();
         let is_due = known.last_response.max(known.last_probe) < Some(sent_at);
         if is_due {
@@ -81,7 +85,7 @@ impl UnresponsiveServers {
     /// Marks `server` as unresponsive after a query timed out. Does nothing if the server has sent any response since
     /// `sent_at`, the time at which that query was sent.
     fn mark_unresponsive(&self, server: SocketAddr, sent_at: Instant, now: Instant) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let known = known.entry(server).or_default();
         if known.last_response < Some(sent_at) {
             known.retry_at.get_or_insert(now + RETRY_INTERVAL);
@@ -89,12 +93,13 @@ impl UnresponsiveServers {
     }
 
     fn mark_responsive(&self, server: SocketAddr, now: Instant) {
-        self.lock().insert(server, Server { last_response: Some(now), ..Server::default() });
-    }
-
-    /// Locks the map of server states. Mutex poisoning is ignored, because a panic cannot leave an update half done.
-    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Server>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().insert(
+            server,
+            Server {
+                last_response: Some(now),
+                ..Server::default()
+            },
+        );
     }
 }
 
@@ -202,7 +207,10 @@ fn usable_response(
 ) -> Option<(SocketAddr, Message)> {
     match response {
         Ok(message)
-            if matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) =>
+            if matches!(
+                message.metadata.response_code,
+                ResponseCode::NoError | ResponseCode::NXDomain
+            ) =>
         {
             Some((from, message))
         }
@@ -226,21 +234,37 @@ mod tests {
 
     fn query(name: &str) -> UpstreamQuery {
         let query = Query::query(name.parse().unwrap(), RecordType::A);
-        UpstreamQuery { query, dnssec_ok: false, checking_disabled: false }
+        UpstreamQuery {
+            query,
+            dnssec_ok: false,
+            checking_disabled: false,
+        }
     }
 
     #[test]
     fn unresponsive_servers_are_skipped_and_retried_periodically() {
-        let all: Vec<SocketAddr> = (1..=3).map(|last| SocketAddr::from(([192, 0, 2, last], 53))).collect();
+        let all: Vec<SocketAddr> = (1..=3)
+            .map(|last| SocketAddr::from(([192, 0, 2, last], 53)))
+            .collect();
         let (unresponsive, start) = (UnresponsiveServers::default(), Instant::now());
         let order_after = |after: Duration| unresponsive.query_order(&all, start + after);
-        let all_servers =
-            [(all[0], RESPONSE_TIMEOUT), (all[1], RESPONSE_TIMEOUT), (all[2], RESPONSE_TIMEOUT)];
+        let all_servers = [
+            (all[0], RESPONSE_TIMEOUT),
+            (all[1], RESPONSE_TIMEOUT),
+            (all[2], RESPONSE_TIMEOUT),
+        ];
         assert_eq!(order_after(Duration::ZERO), all_servers);
         unresponsive.mark_unresponsive(all[0], start, start);
         assert_eq!(order_after(Duration::ZERO), all_servers[1..]);
-        assert_eq!(order_after(RETRY_INTERVAL), [(all[0], Duration::ZERO), all_servers[1], all_servers[2]]);
-        assert_eq!(order_after(RETRY_INTERVAL), all_servers[1..], "only one retry per interval");
+        assert_eq!(
+            order_after(RETRY_INTERVAL),
+            [(all[0], Duration::ZERO), all_servers[1], all_servers[2]]
+        );
+        assert_eq!(
+            order_after(RETRY_INTERVAL),
+            all_servers[1..],
+            "only one retry per interval"
+        );
         unresponsive.mark_unresponsive(all[1], start, start);
         unresponsive.mark_unresponsive(all[2], start, start);
         assert_eq!(
@@ -288,12 +312,18 @@ mod tests {
         socket.connect(server).unwrap();
         let error = upstream::query(server, &query("example.")).await.unwrap_err();
         let refused = std::io::ErrorKind::ConnectionRefused;
-        assert!(matches!(&error, NetError::Io(error) if error.kind() == refused), "{error}");
+        assert!(
+            matches!(&error, NetError::Io(error) if error.kind() == refused),
+            "{error}"
+        );
     }
 
     #[test]
     fn slow_upstream_resolver_is_considered_responsive_if_it_answers_probe() {
-        let (server, next) = (SocketAddr::from(([192, 0, 2, 1], 53)), SocketAddr::from(([192, 0, 2, 2], 53)));
+        let (server, next) = (
+            SocketAddr::from(([192, 0, 2, 1], 53)),
+            SocketAddr::from(([192, 0, 2, 2], 53)),
+        );
         let (unresponsive, start) = (UnresponsiveServers::default(), Instant::now());
         assert!(unresponsive.take_probe(server, start, start + PROBE_DELAY));
         assert!(!unresponsive.take_probe(server, start + PROBE_DELAY / 2, start + PROBE_DELAY));

@@ -46,7 +46,10 @@ impl RuntimeProvider for ConnectedSockets {
         Box::pin(async move {
             let socket = UdpSocket::bind(local).await?;
             socket.connect(server).await?;
-            Ok(ConnectedSocket { socket, query_id: AtomicU16::new(0) })
+            Ok(ConnectedSocket {
+                socket,
+                query_id: AtomicU16::new(0),
+            })
         })
     }
 }
@@ -73,7 +76,11 @@ impl DnsUdpSocket for ConnectedSocket {
                 && header.counts.queries == 0
                 && header.response_code == ResponseCode::FormErr
         });
-        if rejects_edns { Err(io::ErrorKind::Unsupported.into()) } else { Ok((length, server)) }
+        if rejects_edns {
+            Err(io::ErrorKind::Unsupported.into())
+        } else {
+            Ok((length, server))
+        }
     }
 
     fn poll_recv_from(
@@ -100,12 +107,25 @@ mod tests {
     async fn formerr_response_with_wrong_query_id_does_not_disable_edns() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (local, address) = ("127.0.0.1:0".parse().unwrap(), server.local_addr().unwrap());
-        let client = ConnectedSockets::default().bind_udp(local, address).await.unwrap();
+        let client = ConnectedSockets::default()
+            .bind_udp(local, address)
+            .await
+            .unwrap();
         client.send_to(&[0, 7], address).await.unwrap();
         let (_, from) = server.recv_from(&mut [0; 2]).await.unwrap();
         for (id, expected) in [(8, None), (7, Some(io::ErrorKind::Unsupported))] {
-            server.send_to(&[0, id, 0x80, 1, 0, 0, 0, 0, 0, 0, 0, 0], from).await.unwrap();
-            assert_eq!(client.recv_from(&mut [0; 512]).await.err().map(|error| error.kind()), expected);
+            server
+                .send_to(&[0, id, 0x80, 1, 0, 0, 0, 0, 0, 0, 0, 0], from)
+                .await
+                .unwrap();
+            assert_eq!(
+                client
+                    .recv_from(&mut [0; 512])
+                    .await
+                    .err()
+                    .map(|error| error.kind()),
+                expected
+            );
         }
     }
 }

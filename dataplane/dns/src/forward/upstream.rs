@@ -57,10 +57,10 @@ pub async fn query(server: SocketAddr, query: &UpstreamQuery) -> Result<Message,
     }
     // Retry over TCP if the UDP response is truncated or cannot be decoded. Decoding fails when a response exceeds the
     // advertised UDP size, because hickory's receive buffer cuts it off.
-    if response
-        .as_ref()
-        .map_or_else(|error| matches!(error, NetError::Proto(_)), |udp| udp.metadata.truncation)
-    {
+    if response.as_ref().map_or_else(
+        |error| matches!(error, NetError::Proto(_)),
+        |udp| udp.metadata.truncation,
+    ) {
         match exchange(server, ConnectionConfig::tcp(), query.request(true)).await {
             Ok(complete) if complete.queries == [query.query.clone()] => return Ok(complete),
             Ok(_) => tracing::debug!(%server, "upstream TCP response does not match the query"),
@@ -74,7 +74,10 @@ fn rejects_edns(response: &Result<Message, NetError>) -> bool {
     match response {
         Ok(message) => {
             message.edns.is_none()
-                && matches!(message.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp)
+                && matches!(
+                    message.metadata.response_code,
+                    ResponseCode::FormErr | ResponseCode::NotImp
+                )
         }
         Err(error) => matches!(error, NetError::Io(error) if error.kind() == io::ErrorKind::Unsupported),
     }
@@ -104,8 +107,13 @@ async fn exchange(
     // Keep `provider` alive until the response arrives. It owns the connection's background task, so dropping it closes
     // the connection.
     let provider = ConnectedSockets::default();
-    let connecting =
-        provider.new_connection(server.ip(), &config, &PoolContext::new(options, TlsConfig::new()?))?;
-    let response = timeout(EXCHANGE_TIMEOUT, async { connecting.await?.send(request).first_answer().await });
+    let connecting = provider.new_connection(
+        server.ip(),
+        &config,
+        &PoolContext::new(options, TlsConfig::new()?),
+    )?;
+    let response = timeout(EXCHANGE_TIMEOUT, async {
+        connecting.await?.send(request).first_answer().await
+    });
     Ok(response.await.map_err(|_| NetError::Timeout)??.into_message())
 }

@@ -16,7 +16,7 @@ const APP: ZoneId = 0x1003;
 fn zone(network: &str, names: &[(&str, NameKind, &[&str])], pointers: &[(&str, &str)]) -> Zone {
     let addresses = |list: &[&str]| list.iter().map(|text| text.parse().unwrap()).collect();
     let target = |(name, kind, list): &(&str, _, &[&str])| {
-        ((*name).to_owned(), NameTarget { kind: *kind, addresses: addresses(list) })
+        ((*name).to_owned(), NameTarget::new(*kind, addresses(list)))
     };
     Zone {
         network: network.to_owned(),
@@ -33,7 +33,10 @@ fn zone(network: &str, names: &[(&str, NameKind, &[&str])], pointers: &[(&str, &
 /// Returns the table that these tests and [`crate::conformance`] use.
 pub fn table() -> Table {
     use NameKind::{Alias, Hostname, Service, Task};
-    let client = |zones: &[ZoneId]| Client { zones: zones.to_vec(), ..Client::default() };
+    let client = |zones: &[ZoneId]| Client {
+        zones: zones.to_vec(),
+        ..Client::default()
+    };
     let mut front = zone(
         "Front",
         &[
@@ -47,11 +50,22 @@ pub fn table() -> Table {
             ("six", Service, &["fd00::1", "10.0.1.9"]),
             ("idle", Service, &[]),
         ],
-        &[("10.0.1.2", "web.front"), ("10.0.1.3", "web.1.abc.front"), ("fd00::1", "six.front")],
+        &[
+            ("10.0.1.2", "web.front"),
+            ("10.0.1.3", "web.1.abc.front"),
+            ("fd00::1", "six.front"),
+        ],
     );
-    let port = |published, target, udp| ServicePort { published, target, udp };
+    let port = |published, target, udp| ServicePort {
+        published,
+        target,
+        udp,
+    };
     for address in ["10.0.1.2", "10.0.1.3"] {
-        front.ports.insert(address.parse().unwrap(), vec![port(8080, 80, false), port(8080, 81, true)]);
+        front.ports.insert(
+            address.parse().unwrap(),
+            vec![port(8080, 80, false), port(8080, 81, true)],
+        );
     }
     let back = zone(
         "back",
@@ -63,24 +77,47 @@ pub fn table() -> Table {
         &[("10.0.1.3", "db.back"), ("10.0.1.4", "db.2.y.back")],
     );
     // `app` is also a public top-level domain, so unknown names that end in `.app` must be forwarded upstream.
-    let app = Zone { exclusive: false, ..zone("app", &[("shop", Service, &["10.0.3.2"])], &[]) };
+    let app = Zone {
+        exclusive: false,
+        ..zone("app", &[("shop", Service, &["10.0.3.2"])], &[])
+    };
     Table {
         version: 7,
         clients: BTreeMap::from([
             (Ipv4Addr::new(198, 18, 0, 1), client(&[FRONT, APP])),
             (Ipv4Addr::new(198, 18, 0, 2), client(&[BACK])),
             (Ipv4Addr::new(198, 18, 0, 3), client(&[FRONT, BACK])),
-            (Ipv4Addr::new(198, 18, 0, 4), Client { internal: true, ..client(&[BACK]) }),
+            (
+                Ipv4Addr::new(198, 18, 0, 4),
+                Client {
+                    internal: true,
+                    ..client(&[BACK])
+                },
+            ),
             (Ipv4Addr::new(198, 18, 0, 5), client(&[0xdead])),
-            (Ipv4Addr::new(198, 18, 0, 6), Client { searches_first: true, ..client(&[BACK]) }),
+            (
+                Ipv4Addr::new(198, 18, 0, 6),
+                Client {
+                    searches_first: true,
+                    ..client(&[BACK])
+                },
+            ),
             (
                 Ipv4Addr::new(198, 18, 0, 7),
-                Client { search: vec!["eu.corp".into(), "corp".into()], ..client(&[BACK]) },
+                Client {
+                    search: vec!["eu.corp".into(), "corp".into()],
+                    ..client(&[BACK])
+                },
             ),
         ]),
         zones: BTreeMap::from([(FRONT, front), (BACK, back), (APP, app)]),
-        subnets: ["10.0.1.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into(),
-        services: ["web", "db", "six", "idle", "shop", "far"].map(service_digest).to_vec().into(),
+        subnets: ["10.0.1.0/24", "fd00::/64"]
+            .map(|text| text.parse().unwrap())
+            .into(),
+        services: ["web", "db", "six", "idle", "shop", "far"]
+            .map(service_digest)
+            .to_vec()
+            .into(),
         upstreams: vec!["192.0.2.53:53".parse().unwrap()],
         search: Vec::new(),
     }
@@ -98,9 +135,11 @@ fn ask(index: &Index, from: u8, name: &str, kind: RecordType) -> String {
     match index.lookup(client, &NameKey::parse(name).unwrap(), kind) {
         Answer::Addresses(list) => list.iter().map(|at| at.to_string()).collect::<Vec<_>>().join(" "),
         Answer::Pointer(name) => name.to_string(),
-        Answer::Listeners(all) => {
-            all.iter().map(|at| format!("{}:{}", at.host, at.port)).collect::<Vec<_>>().join(" ")
-        }
+        Answer::Listeners(all) => all
+            .iter()
+            .map(|at| format!("{}:{}", at.host, at.port))
+            .collect::<Vec<_>>()
+            .join(" "),
         Answer::Empty => "empty".to_owned(),
         Answer::Forward => "forward".to_owned(),
         Answer::Absent(NxDomainReason::FormerService(_)) => "FormerService".to_owned(),
@@ -112,7 +151,11 @@ fn ask(index: &Index, from: u8, name: &str, kind: RecordType) -> String {
 fn check(rows: &[(u8, &str, RecordType, &str)]) {
     let index = build(&table());
     for (from, name, kind, expected) in rows {
-        assert_eq!(ask(&index, *from, name, *kind), *expected, "client {from} queries {name} {kind}");
+        assert_eq!(
+            ask(&index, *from, name, *kind),
+            *expected,
+            "client {from} queries {name} {kind}"
+        );
     }
 }
 
@@ -220,9 +263,15 @@ fn unknown_names_in_cluster_domains_are_not_forwarded_upstream() {
 #[test]
 fn unknown_name_in_search_domain_is_forwarded_despite_network_suffix() {
     let (index, name) = (build(&table()), NameKey::parse("nosuch.eu.back").unwrap());
-    let searches = Client { search: vec!["eu.Back.".to_owned()], ..Client::default() };
+    let searches = Client {
+        search: vec!["eu.Back.".to_owned()],
+        ..Client::default()
+    };
     assert_eq!(index.nxdomain_reason(&searches, name.as_bytes()), None);
-    assert_eq!(index.nxdomain_reason(&Client::default(), name.as_bytes()), Some(NxDomainReason::Network));
+    assert_eq!(
+        index.nxdomain_reason(&Client::default(), name.as_bytes()),
+        Some(NxDomainReason::Network)
+    );
 }
 
 /// `getent hosts NAME` starts with an AAAA query. If the answer is empty, it retries with each search domain appended.
@@ -241,7 +290,10 @@ fn aaaa_query_for_service_name_with_search_domain_gets_empty_answer() {
 
 #[test]
 fn short_names_use_node_search_domains_by_default() {
-    let index = build(&Table { search: vec!["Eu.Corp".into(), ".".into(), "corp".into()], ..table() });
+    let index = build(&Table {
+        search: vec!["Eu.Corp".into(), ".".into(), "corp".into()],
+        ..table()
+    });
     let search_plan = |from, name: &str, kind| {
         let client = index.client(Ipv4Addr::new(198, 18, 0, from).into()).unwrap();
         let upstreams = index.upstreams_for(client, &NameKey::parse(name).unwrap(), kind);
@@ -249,10 +301,19 @@ fn short_names_use_node_search_domains_by_default() {
         (upstreams.query_bare_name, domains.join(" "))
     };
     assert_eq!(search_plan(1, "nosuch", A), (true, "eu.corp. corp.".to_owned()));
-    assert_eq!(search_plan(1, "_ldap._tcp", RecordType::SRV), (true, "eu.corp. corp.".to_owned()));
+    assert_eq!(
+        search_plan(1, "_ldap._tcp", RecordType::SRV),
+        (true, "eu.corp. corp.".to_owned())
+    );
     assert_eq!(search_plan(1, "no.such.example", A), (true, String::new()));
-    assert_eq!(search_plan(6, "nosuch", AAAA), (false, "eu.corp. corp.".to_owned()));
-    assert_eq!(search_plan(6, "nosuch.example", A), (true, "eu.corp. corp.".to_owned()));
+    assert_eq!(
+        search_plan(6, "nosuch", AAAA),
+        (false, "eu.corp. corp.".to_owned())
+    );
+    assert_eq!(
+        search_plan(6, "nosuch.example", A),
+        (true, "eu.corp. corp.".to_owned())
+    );
     assert_eq!(search_plan(7, "nosuch", A), (true, String::new()));
     assert_eq!(search_plan(1, "com", SOA), (true, String::new()));
     assert_eq!(ask(&index, 6, "nosuch", A), "forward");
@@ -287,7 +348,9 @@ fn incremental_dns_table_update_matches_full_rebuild() {
     front.names.insert("cache".to_owned(), db.clone());
     front.names.insert("web".to_owned(), db);
     front.names.remove("tasks.web").unwrap();
-    front.pointers.remove(&front.pointers.get_min().unwrap().0.clone());
+    front
+        .pointers
+        .remove(&front.pointers.get_min().unwrap().0.clone());
     front.ports.clear();
     new.zones.remove(&APP);
     new.services.remove(&service_digest("far"));
@@ -316,11 +379,17 @@ fn dns_index_remembers_removed_service_for_ten_minutes() {
     let start = Instant::now();
     let (first, _) = Index::build(&table(), None, start);
     assert_eq!(ask(&first, 1, "far", A), "OtherNetwork");
-    let without = Table { services: imbl::OrdSet::new(), ..table() };
+    let without = Table {
+        services: imbl::OrdSet::new(),
+        ..table()
+    };
     let (second, _) = Index::build(&without, Some(&first), start);
     let far = NameKey::parse("far").unwrap();
     let answer = |index: &Index| index.nxdomain_reason(&Client::default(), far.as_bytes());
-    assert_eq!(answer(&second), Some(NxDomainReason::FormerService(start + REMOVED_SERVICE_RETENTION)));
+    assert_eq!(
+        answer(&second),
+        Some(NxDomainReason::FormerService(start + REMOVED_SERVICE_RETENTION))
+    );
     let later = start + Duration::from_mins(9);
     let (third, _) = Index::build(&without, Some(&second), later);
     assert_eq!(
@@ -338,9 +407,20 @@ fn dns_index_remembers_removed_service_for_ten_minutes() {
 fn repeated_queries_rotate_order_of_addresses() {
     let index = build(&table());
     let first: Vec<_> = (0..6)
-        .map(|_| ask(&index, 1, "tasks.web", RecordType::A).split(' ').next().unwrap().to_owned())
+        .map(|_| {
+            ask(&index, 1, "tasks.web", RecordType::A)
+                .split(' ')
+                .next()
+                .unwrap()
+                .to_owned()
+        })
         .collect();
-    assert_eq!(first, ["10.0.1.3", "10.0.1.4", "10.0.1.5", "10.0.1.3", "10.0.1.4", "10.0.1.5"]);
+    assert_eq!(
+        first,
+        [
+            "10.0.1.3", "10.0.1.4", "10.0.1.5", "10.0.1.3", "10.0.1.4", "10.0.1.5"
+        ]
+    );
 }
 
 #[test]
@@ -367,6 +447,12 @@ fn invalid_names_are_skipped_and_reported() {
     let target = back.names["web"].clone();
     back.names.insert("a..b".to_owned(), target);
     let (index, unusable) = Index::build(&table, None, Instant::now());
-    assert_eq!(unusable, [UnusableName { zone: BACK, name: "a..b".to_owned() }]);
+    assert_eq!(
+        unusable,
+        [UnusableName {
+            zone: BACK,
+            name: "a..b".to_owned()
+        }]
+    );
     assert_eq!(ask(&index, 2, "web", RecordType::A), "10.0.1.7");
 }

@@ -1,5 +1,6 @@
 //! The index in which the DNS server looks up the names of one network.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,13 +64,22 @@ impl ZoneIndex {
         removed: Option<&Zone>,
         unusable: &mut Vec<UnusableName>,
     ) {
-        let mut refuse = |name: &str| unusable.push(UnusableName { zone: id, name: name.to_owned() });
+        let mut refuse = |name: &str| {
+            unusable.push(UnusableName {
+                zone: id,
+                name: name.to_owned(),
+            });
+        };
         (self.text, self.network) = (added.network.clone(), Box::default());
         match NameKey::parse(&added.network).filter(|key| key.labels().count() == 1) {
             Some(key) => self.network = key.as_bytes().into(),
             None => refuse(&added.network),
         }
-        for key in removed.iter().flat_map(|zone| zone.names.keys()).filter_map(|name| NameKey::parse(name)) {
+        for key in removed
+            .iter()
+            .flat_map(|zone| zone.names.keys())
+            .filter_map(|name| NameKey::parse(name))
+        {
             self.names.remove(key.as_bytes());
         }
         for address in removed.iter().flat_map(|zone| zone.pointers.keys()) {
@@ -77,7 +87,10 @@ impl ZoneIndex {
         }
         for (name, target) in &added.names {
             match NameKey::parse(name) {
-                Some(key) => drop(self.names.insert(key.as_bytes().into(), Arc::new(Entry::new(target)))),
+                Some(key) => drop(
+                    self.names
+                        .insert(key.as_bytes().into(), Arc::new(Entry::new(target))),
+                ),
                 None => refuse(name),
             }
         }
@@ -99,7 +112,11 @@ impl ZoneIndex {
             RecordType::A | RecordType::ANY => &entry.v4,
             RecordType::SRV => {
                 let listeners = self.listeners(entry, |_| true);
-                return if listeners.is_empty() { Answer::Empty } else { Answer::Listeners(listeners) };
+                return if listeners.is_empty() {
+                    Answer::Empty
+                } else {
+                    Answer::Listeners(listeners)
+                };
             }
             _ => return Answer::Empty,
         };
@@ -120,9 +137,23 @@ impl ZoneIndex {
             let (ports, host) = (self.ports.get(address)?, self.pointers.get(address)?);
             let address = *address;
             let selected = ports.iter().filter(|port| is_selected(port));
-            Some(selected.map(|port| Listener { port: port.target, host, address }).collect::<Vec<_>>())
+            Some(
+                selected
+                    .map(|port| Listener {
+                        port: port.target,
+                        host,
+                        address,
+                    })
+                    .collect::<Vec<_>>(),
+            )
         };
-        entry.v4.iter().chain(&entry.v6).filter_map(of_address).flatten().collect()
+        entry
+            .v4
+            .iter()
+            .chain(&entry.v6)
+            .filter_map(of_address)
+            .flatten()
+            .collect()
     }
 }
 
@@ -140,11 +171,24 @@ pub struct Entry {
     v4: Box<[IpAddr]>,
     v6: Box<[IpAddr]>,
     next_offset: AtomicUsize,
+    /// The entries for the clients of the stacks that own the name.
+    pub stacks: BTreeMap<String, Entry>,
 }
 
 impl Entry {
     fn new(target: &NameTarget) -> Self {
         let (v4, v6): (Vec<_>, Vec<_>) = target.addresses.iter().copied().partition(IpAddr::is_ipv4);
-        Self { kind: target.kind, v4: v4.into(), v6: v6.into(), next_offset: AtomicUsize::new(0) }
+        let stacks = target
+            .stacks
+            .iter()
+            .map(|(stack, own)| (stack.clone(), Self::new(own)))
+            .collect();
+        Self {
+            kind: target.kind,
+            v4: v4.into(),
+            v6: v6.into(),
+            next_offset: AtomicUsize::new(0),
+            stacks,
+        }
     }
 }

@@ -36,8 +36,13 @@ fn refusal(message: &Message) -> Option<u16> {
 }
 
 fn records(count: u8) -> Vec<Record> {
-    let record =
-        |last| Record::from_rdata(Name::from_ascii("web.").unwrap(), 1, RData::A(A([10, 0, 0, last].into())));
+    let record = |last| {
+        Record::from_rdata(
+            Name::from_ascii("web.").unwrap(),
+            1,
+            RData::A(A([10, 0, 0, last].into())),
+        )
+    };
     (0..count).map(record).collect()
 }
 
@@ -63,22 +68,49 @@ fn unsupported_queries_are_rejected_with_correct_response_codes() {
     // Compare response codes as numbers. The `BADVERS` and `BADSIG` variants share the value 16, so a decoded response
     // may contain either variant.
     let code = |code: ResponseCode| Some(u16::from(code));
-    assert_eq!(change(&|m| m.metadata.op_code = OpCode::Status), code(ResponseCode::NotImp));
-    assert_eq!(change(&|m| m.metadata.op_code = OpCode::Notify), code(ResponseCode::NotImp));
+    assert_eq!(
+        change(&|m| m.metadata.op_code = OpCode::Status),
+        code(ResponseCode::NotImp)
+    );
+    assert_eq!(
+        change(&|m| m.metadata.op_code = OpCode::Notify),
+        code(ResponseCode::NotImp)
+    );
     assert_eq!(change(&|m| m.queries.clear()), code(ResponseCode::FormErr));
-    assert_eq!(change(&|m| m.queries.push(m.queries[0].clone())), code(ResponseCode::FormErr));
+    assert_eq!(
+        change(&|m| m.queries.push(m.queries[0].clone())),
+        code(ResponseCode::FormErr)
+    );
     assert_eq!(change(&|m| m.answers = records(1)), code(ResponseCode::FormErr));
-    assert_eq!(change(&|m| m.additionals = records(3)), code(ResponseCode::FormErr));
-    assert_eq!(change(&|m| m.queries[0].query_class = DNSClass::CH), code(ResponseCode::Refused));
-    assert_eq!(change(&|m| m.queries[0].query_type = RecordType::AXFR), code(ResponseCode::NotImp));
-    assert_eq!(change(&|m| m.queries[0].query_type = RecordType::OPT), code(ResponseCode::FormErr));
-    assert_eq!(change(&|m| m.edns = Some(edns(1232, 1))), code(ResponseCode::BADVERS));
+    assert_eq!(
+        change(&|m| m.additionals = records(3)),
+        code(ResponseCode::FormErr)
+    );
+    assert_eq!(
+        change(&|m| m.queries[0].query_class = DNSClass::CH),
+        code(ResponseCode::Refused)
+    );
+    assert_eq!(
+        change(&|m| m.queries[0].query_type = RecordType::AXFR),
+        code(ResponseCode::NotImp)
+    );
+    assert_eq!(
+        change(&|m| m.queries[0].query_type = RecordType::OPT),
+        code(ResponseCode::FormErr)
+    );
+    assert_eq!(
+        change(&|m| m.edns = Some(edns(1232, 1))),
+        code(ResponseCode::BADVERS)
+    );
     assert_eq!(change(&|m| m.metadata.message_type = MessageType::Response), None);
     assert!(matches!(decode(&[0; 11]), Err(None)));
     let cut = query("web.").to_vec().unwrap();
     assert!(matches!(decode(&cut[..cut.len() - 1]), Err(Some(_))));
     let pointer_into_header = [&cut[..HEADER_LENGTH], &[0xc0, 4, 0, 1, 0, 1]].concat();
-    assert_eq!(decode(&pointer_into_header).unwrap_err().unwrap()[3] & 0x0f, ResponseCode::FormErr.low());
+    assert_eq!(
+        decode(&pointer_into_header).unwrap_err().unwrap()[3] & 0x0f,
+        ResponseCode::FormErr.low()
+    );
 }
 
 #[test]
@@ -88,7 +120,10 @@ fn response_echoes_question_and_flags() {
     assert_eq!(reply.queries[0].name.to_ascii(), "WeB.");
     assert!(reply.metadata.recursion_desired && reply.metadata.recursion_available);
     assert!(reply.metadata.authoritative && !reply.metadata.truncation);
-    assert_eq!((reply.metadata.id, reply.answers.len(), reply.edns), (0x1234, 2, None));
+    assert_eq!(
+        (reply.metadata.id, reply.answers.len(), reply.edns),
+        (0x1234, 2, None)
+    );
 }
 
 #[test]
@@ -100,7 +135,12 @@ fn responses_respect_client_size_limit() {
         let (_, reply) = encoded(&request(&signed, Transport::Udp), 1);
         assert_eq!(reply.edns.unwrap().flags().dnssec_ok, dnssec_ok);
     }
-    for (payload, limit) in [(None, 512), (Some(100), 512), (Some(900), 900), (Some(65_000), 1232)] {
+    for (payload, limit) in [
+        (None, 512),
+        (Some(100), 512),
+        (Some(900), 900),
+        (Some(65_000), 1232),
+    ] {
         let mut message = query("web.");
         message.edns = payload.map(|payload| edns(payload, 0));
         let (length, reply) = encoded(&request(&message, Transport::Udp), 200);
@@ -109,7 +149,10 @@ fn responses_respect_client_size_limit() {
         let expected = 12 + 9 + 16 * reply.answers.len() + if payload.is_some() { 11 } else { 0 };
         assert_eq!(length, expected, "the response must not contain a partial record");
         assert!(length <= limit, "{length} > {limit}");
-        assert!(length + 16 > limit, "another record would fit: {length} of {limit} bytes used");
+        assert!(
+            length + 16 > limit,
+            "another record would fit: {length} of {limit} bytes used"
+        );
         assert!(reply.metadata.truncation);
         assert_eq!(reply.edns.is_some(), payload.is_some());
         let (_, whole) = encoded(&request(&message, Transport::Tcp), 200);
@@ -122,10 +165,17 @@ fn responses_respect_client_size_limit() {
 fn names_in_answer_records_are_compressed() {
     let name = format!("{}.{}.", "a".repeat(60), "b".repeat(26));
     let request = decode(&query(&name).to_vec().unwrap()).unwrap();
-    let record = Record::from_rdata(Name::from_ascii(&name).unwrap(), 1, RData::A(A([10, 0, 0, 1].into())));
+    let record = Record::from_rdata(
+        Name::from_ascii(&name).unwrap(),
+        1,
+        RData::A(A([10, 0, 0, 1].into())),
+    );
     let out = request.respond(&answer(vec![record; 25]));
     let reply = Message::from_vec(&out).unwrap();
-    assert_eq!((out.len(), reply.answers.len(), reply.metadata.truncation), (505, 25, false));
+    assert_eq!(
+        (out.len(), reply.answers.len(), reply.metadata.truncation),
+        (505, 25, false)
+    );
 }
 
 #[test]
@@ -134,11 +184,17 @@ fn dropping_additional_records_does_not_set_truncation_flag() {
     let cut = |change: &dyn Fn(&mut Message)| {
         let mut answer = answer(records(1));
         change(&mut answer);
-        Message::from_vec(&request.respond(&answer)).unwrap().metadata.truncation
+        Message::from_vec(&request.respond(&answer))
+            .unwrap()
+            .metadata
+            .truncation
     };
     assert!(!cut(&|answer| answer.additionals = records(200)));
     assert!(cut(&|answer| answer.authorities = records(200)));
-    assert!(cut(&|answer| answer.metadata.truncation = true), "the upstream's TC bit is preserved");
+    assert!(
+        cut(&|answer| answer.metadata.truncation = true),
+        "the upstream's TC bit is preserved"
+    );
 }
 
 proptest! {
@@ -181,7 +237,10 @@ fn upstream_answer() -> Message {
         record(RData::CNAME(CNAME(name("alias.example.")))),
         record(RData::MX(MX::new(10, name("mail.alias.example.")))),
         record(RData::TXT(TXT::new(vec!["some text".to_owned()]))),
-        record(RData::Unknown { code: RecordType::Unknown(65280), rdata: NULL::with(vec![1, 2, 3]) }),
+        record(RData::Unknown {
+            code: RecordType::Unknown(65280),
+            rdata: NULL::with(vec![1, 2, 3]),
+        }),
     ]);
     message.add_answers(records(3));
     let soa = SOA::new(name("ns.example."), name("host.example."), 1, 2, 3, 4, 60);
@@ -197,7 +256,10 @@ fn upstream_response_is_relayed_with_all_sections() {
     let upstream = Message::from_vec(&upstream_answer().to_vec().unwrap()).unwrap();
     let sent = Message::from_vec(&request.respond(&upstream)).unwrap();
     assert_eq!(sent.answers, upstream.answers);
-    assert_eq!((sent.authorities, sent.additionals), (upstream.authorities, upstream.additionals));
+    assert_eq!(
+        (sent.authorities, sent.additionals),
+        (upstream.authorities, upstream.additionals)
+    );
     assert_eq!((sent.edns, sent.metadata.authoritative), (None, false));
 }
 

@@ -34,7 +34,11 @@ impl Resolver {
             None => Some(table.client_in_all_networks()),
         };
         let Some(client) = client else {
-            return from_table(ResponseCode::Refused, &[], "the task is not in this node's DNS table");
+            return from_table(
+                ResponseCode::Refused,
+                &[],
+                "the task is not in this node's DNS table",
+            );
         };
         let answer = table.lookup(&client, &request.key, request.query.query_type);
         if let Some(own) = authoritative(&answer, &request.query.name) {
@@ -52,7 +56,10 @@ impl Resolver {
         let cached = forwarder.cached(&request, &upstreams);
         let (answer, is_cached) = match cached {
             Some(answer) => (answer, true),
-            None => (forwarder.query(&client.service, &request, &upstreams).await, false),
+            None => (
+                forwarder.query(&client.service, &request, &upstreams).await,
+                false,
+            ),
         };
         if answer.code() == ResponseCode::NXDomain && checked.is_denied() {
             return denied();
@@ -60,8 +67,9 @@ impl Resolver {
         let names = upstreams.answered_names(name, &answer.message);
         // Record the resolved addresses as a real query would, because `meshctl explain` next checks whether network
         // policy allows connections to them.
-        if let Err(error) =
-            names.iter().try_for_each(|name| self.egress.record(policy, name, &answer.message))
+        if let Err(error) = names
+            .iter()
+            .try_for_each(|name| self.egress.record(policy, name, &answer.message))
         {
             return from_table(
                 ResponseCode::ServFail,
@@ -70,17 +78,26 @@ impl Resolver {
             );
         }
         let (source, reason) = match answer.from {
-            None if upstreams.servers.is_empty() => {
-                (AnswerSource::Nobody, "no upstream resolver is configured".to_owned())
-            }
+            None if upstreams.servers.is_empty() => (
+                AnswerSource::Nobody,
+                "no upstream resolver is configured".to_owned(),
+            ),
             None => {
-                let tried: Vec<_> = upstreams.servers.iter().map(|server| server.ip().to_string()).collect();
-                (AnswerSource::Nobody, format!("all upstream resolvers failed ({})", tried.join(", ")))
+                let tried: Vec<_> = upstreams
+                    .servers
+                    .iter()
+                    .map(|server| server.ip().to_string())
+                    .collect();
+                (
+                    AnswerSource::Nobody,
+                    format!("all upstream resolvers failed ({})", tried.join(", ")),
+                )
             }
             Some(from) if is_cached => (AnswerSource::Cache, format!("cached response from {from}")),
-            Some(from) => {
-                (AnswerSource::Upstream(from), "not a cluster name, so the query was forwarded".to_owned())
-            }
+            Some(from) => (
+                AnswerSource::Upstream(from),
+                "not a cluster name, so the query was forwarded".to_owned(),
+            ),
         };
         let reason = match table.owner(&table.client_in_all_networks(), &request.key) {
             Some((kind, network)) => {
@@ -90,7 +107,12 @@ impl Resolver {
             None => reason,
         };
         let records = texts(&answer.message.answers);
-        Explanation { code: code_text(answer.code()), records, source, reason }
+        Explanation {
+            code: code_text(answer.code()),
+            records,
+            source,
+            reason,
+        }
     }
 }
 
@@ -104,7 +126,12 @@ fn request(question: &Question) -> Option<Request> {
 
 fn from_table(code: ResponseCode, answers: &[Record], reason: &str) -> Explanation {
     let (code, records) = (code_text(code), texts(answers));
-    Explanation { code, records, source: AnswerSource::Table, reason: reason.to_owned() }
+    Explanation {
+        code,
+        records,
+        source: AnswerSource::Table,
+        reason: reason.to_owned(),
+    }
 }
 
 /// Explains in human-readable text why `table` produced `answer` for the DNS query `request`.
@@ -112,8 +139,11 @@ fn reason(table: &Index, client: &Client, request: &Request, answer: &Answer<'_>
     if let Answer::Absent(absence) = answer {
         return absence.to_string();
     }
-    let empty =
-        if matches!(answer, Answer::Empty) { ", but there is no record of the requested type" } else { "" };
+    let empty = if matches!(answer, Answer::Empty) {
+        ", but there is no record of the requested type"
+    } else {
+        ""
+    };
     match table.owner(client, &request.key) {
         Some((kind, network)) => format!("{kind} in network {network}{empty}"),
         None => format!("the queried name or address is internal to the cluster{empty}"),
@@ -122,7 +152,10 @@ fn reason(table: &Index, client: &Client, request: &Request, answer: &Answer<'_>
 
 fn denied() -> Explanation {
     let reason = "the label mesh.egress of the task's service does not allow the name";
-    Explanation { source: AnswerSource::Policy, ..from_table(ResponseCode::NXDomain, &[], reason) }
+    Explanation {
+        source: AnswerSource::Policy,
+        ..from_table(ResponseCode::NXDomain, &[], reason)
+    }
 }
 
 fn texts(records: &[Record]) -> Vec<String> {

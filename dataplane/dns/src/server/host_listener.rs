@@ -22,5 +22,7 @@ pub fn open(address: SocketAddr) -> [Option<OwnedFd>; 2] {
 
 /// Returns whether the socket at `index` in the result of [`open`] can be bound now.
 pub fn can_bind(address: SocketAddr, index: u8) -> bool {
-    KINDS.get(usize::from(index)).is_some_and(|kind| open_for_node(address, *kind).is_ok())
+    KINDS
+        .get(usize::from(index))
+        .is_some_and(|kind| open_for_node(address, *kind).is_ok())
 }

@@ -27,7 +27,11 @@ impl PortReservation {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         // `SO_REUSEADDR` would let any user bind the port while no socket is listening.
         socket.set_reuse_port(true)?;
-        Ok(Self { bound: socket.bind(&address.into()), socket, address })
+        Ok(Self {
+            bound: socket.bind(&address.into()),
+            socket,
+            address,
+        })
     }
 
     /// Keeps the port bound until this future is dropped, retrying if the bind has failed.
@@ -70,7 +74,10 @@ mod needs_root {
         assert!(refused(1_000));
         for _ in 0..2 {
             drop(listen(address, 0).unwrap());
-            assert!(refused(1_000), "the port stays reserved after the daemon's listener closes");
+            assert!(
+                refused(1_000),
+                "the port stays reserved after the daemon's listener closes"
+            );
         }
         drop(held);
         drop(listen(address, 1_000).unwrap());

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::Message;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::message::code_text;
@@ -25,7 +25,10 @@ impl Default for QueryLog {
     fn default() -> Self {
         // Size the channel for one second of query log entries at the maximum logging rate. A subscriber that falls
         // further behind misses entries.
-        Self { watchers: broadcast::Sender::new(ENTRIES_PER_SECOND_MAX as usize), window: Mutex::default() }
+        Self {
+            watchers: broadcast::Sender::new(ENTRIES_PER_SECOND_MAX as usize),
+            window: Mutex::default(),
+        }
     }
 }
 
@@ -41,17 +44,27 @@ impl QueryLog {
         if self.watchers.receiver_count() == 0 {
             return;
         }
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(left_out) = window.take(client, Instant::now()) else { return };
+        let mut window = self.window.lock();
+        let Some(left_out) = window.take(client, Instant::now()) else {
+            return;
+        };
         drop(window);
-        let Ok(message) = Message::from_vec(answer) else { return };
+        let Ok(message) = Message::from_vec(answer) else {
+            return;
+        };
         let first_query = message.queries.first();
         let entry = AnsweredQuery {
             task: task(),
             name: first_query.map(|query| query.name.to_ascii()).unwrap_or_default(),
-            kind: first_query.map(|query| query.query_type.to_string()).unwrap_or_default(),
+            kind: first_query
+                .map(|query| query.query_type.to_string())
+                .unwrap_or_default(),
             code: code_text(message.metadata.response_code),
-            answers: message.answers.iter().map(|record| record.data.to_string()).collect(),
+            answers: message
+                .answers
+                .iter()
+                .map(|record| record.data.to_string())
+                .collect(),
             left_out,
         };
         // Ignore the error, which only means that the last subscriber has just disconnected.
@@ -74,7 +87,10 @@ impl RateWindow {
     ///
     /// A client gets three quarters of the entries that the other clients leave.
     fn take(&mut self, client: IpAddr, now: Instant) -> Option<u64> {
-        if self.start.is_none_or(|start| now.duration_since(start) >= Duration::from_secs(1)) {
+        if self
+            .start
+            .is_none_or(|start| now.duration_since(start) >= Duration::from_secs(1))
+        {
             (self.start, self.logged) = (Some(now), 0);
             self.per_client.clear();
         }
@@ -97,8 +113,13 @@ mod tests {
     fn query_log_skips_and_counts_queries_over_share_of_client() {
         let (mut window, start) = (RateWindow::default(), Instant::now());
         let mut logged = |client: u8, millis| {
-            let (client, now) = (IpAddr::from([198, 18, 0, client]), start + Duration::from_millis(millis));
-            (0..1000).filter_map(|_| window.take(client, now)).collect::<Vec<_>>()
+            let (client, now) = (
+                IpAddr::from([198, 18, 0, client]),
+                start + Duration::from_millis(millis),
+            );
+            (0..1000)
+                .filter_map(|_| window.take(client, now))
+                .collect::<Vec<_>>()
         };
         assert_eq!(logged(1, 0), vec![0; 375]);
         assert_eq!(logged(1, 999), []);

@@ -21,9 +21,15 @@ use crate::stats::{Counter, Counters, Stats};
 use crate::table::{NODE, Table};
 
 /// Limits on the number of queries that are waiting for upstream resolvers.
-const FORWARD_LIMITS: Limits = Limits { guaranteed: 16, common: 2048 };
+const FORWARD_LIMITS: Limits = Limits {
+    guaranteed: 16,
+    common: 2048,
+};
 /// Per-client and shared limits for open TCP connections to the DNS server.
-const CONNECTION_LIMITS: Limits = Limits { guaranteed: 4, common: 512 };
+const CONNECTION_LIMITS: Limits = Limits {
+    guaranteed: 4,
+    common: 512,
+};
 
 /// Handles DNS queries for both UDP and TCP. It holds the current table of cluster names, the forwarder to the upstream
 /// resolvers, and the per-client limits.
@@ -99,7 +105,11 @@ impl Default for Resolver {
 impl Resolver {
     /// Creates a resolver that enforces `mesh.egress` and reports limited tasks with the given BPF maps.
     pub(super) fn with_maps(egress: EgressPolicy, rejections: Rejections) -> Self {
-        Self { egress, rejections, ..Self::default() }
+        Self {
+            egress,
+            rejections,
+            ..Self::default()
+        }
     }
 
     /// Replaces the DNS table, skipping any invalid names in `table`. Returns the invalid names that were not in the
@@ -113,13 +123,22 @@ impl Resolver {
             _ => Arc::new(Forwarder::new(Arc::clone(&self.counters))),
         };
         self.published.store(Some(Arc::new((Arc::new(index), forwarder))));
-        self.egress.retain(&table.clients.values().map(|client| client.egress_policy).collect());
+        self.egress.retain(
+            &table
+                .clients
+                .values()
+                .map(|client| client.egress_policy)
+                .collect(),
+        );
         unusable
     }
 
     /// Returns the current DNS table, or `None` if the resolver has not been given a table yet.
     pub fn table(&self) -> Option<Arc<Index>> {
-        self.published.load().as_deref().map(|(index, _)| Arc::clone(index))
+        self.published
+            .load()
+            .as_deref()
+            .map(|(index, _)| Arc::clone(index))
     }
 
     /// Returns the query counters and the table's version and size.
@@ -136,7 +155,9 @@ impl Resolver {
 
     /// Returns the tasks that have recently exceeded a DNS limit.
     pub fn limited_tasks(&self) -> Vec<LimitedTask> {
-        self.table().map(|index| self.rejections.recent(index.clients())).unwrap_or_default()
+        self.table()
+            .map(|index| self.rejections.recent(index.clients()))
+            .unwrap_or_default()
     }
 
     /// Acquires a permit for the task at `source`, or records the rejection.
@@ -152,7 +173,11 @@ impl Resolver {
     /// Acquires a permit for a TCP connection from `source`. Returns `None` if the connection limit is reached.
     pub fn connection(&self, source: IpAddr) -> Option<Permit> {
         let permit = self.acquire(&self.connections, source);
-        self.counters.add(if permit.is_some() { Counter::Connections } else { Counter::Limited });
+        self.counters.add(if permit.is_some() {
+            Counter::Connections
+        } else {
+            Counter::Limited
+        });
         permit
     }
 
@@ -168,7 +193,8 @@ impl Resolver {
             }
         };
         if let Action::Reply(response) = &action {
-            self.log.record_response(owner(source), response, || self.task(source));
+            self.log
+                .record_response(owner(source), response, || self.task(source));
         }
         action
     }
@@ -191,7 +217,8 @@ impl Resolver {
         if let Some(answer) = authoritative(&table.lookup(client, &request.key, kind), &request.query.name) {
             let exists = answer.metadata.response_code != ResponseCode::NXDomain;
             if !exists && source != NODE {
-                self.destinations.record(&client.service, &request.query.name, &answer);
+                self.destinations
+                    .record(&client.service, &request.query.name, &answer);
             }
             return reply(if exists { Counter::Own } else { Counter::NxDomain }, answer);
         }
@@ -202,13 +229,17 @@ impl Resolver {
         }
         let upstreams = table.upstreams_for(client, &request.key, kind);
         let (checked, upstreams) =
-            match self.egress.restrict(client.egress_policy, &request.query.name, upstreams) {
+            match self
+                .egress
+                .restrict(client.egress_policy, &request.query.name, upstreams)
+            {
                 Ok((checked, Some(upstreams))) => (checked, upstreams),
                 // Answer a denied query with NXDOMAIN instead of REFUSED. After REFUSED, many resolvers would not try their
                 // next search domain.
                 Ok((checked, None)) => {
                     self.egress.count_violation(checked, None);
-                    self.destinations.record_failure(&client.service, &request.query.name);
+                    self.destinations
+                        .record_failure(&client.service, &request.query.name);
                     return reply(Counter::Refused, empty_answer(ResponseCode::NXDomain));
                 }
                 Err(error) => {
@@ -247,7 +278,10 @@ impl Resolver {
     /// Queries the upstream servers and returns the encoded response.
     pub async fn forward(&self, pending: Pending) -> Vec<u8> {
         let (client, sent_at) = (owner(pending.source), Instant::now());
-        let answer = pending.forwarder.query(&pending.service, &pending.request, &pending.upstreams).await;
+        let answer = pending
+            .forwarder
+            .query(&pending.service, &pending.request, &pending.upstreams)
+            .await;
         self.backoff.finished(client, sent_at, Instant::now());
         let response = self.respond(
             &pending.service,
@@ -256,7 +290,8 @@ impl Resolver {
             &pending.upstreams,
             &answer.message,
         );
-        self.log.record_response(client, &response, || self.task(pending.source));
+        self.log
+            .record_response(client, &response, || self.task(pending.source));
         response
     }
 
@@ -272,7 +307,9 @@ impl Resolver {
         answer: &Message,
     ) -> Vec<u8> {
         let names = upstreams.answered_names(&request.query.name, answer);
-        if let Err(error) = names.iter().try_for_each(|name| self.egress.record(checked.policy, name, answer))
+        if let Err(error) = names
+            .iter()
+            .try_for_each(|name| self.egress.record(checked.policy, name, answer))
         {
             tracing::warn!(%error, "cannot record resolved addresses for network policy");
             self.counters.add(Counter::Failed);

@@ -46,7 +46,10 @@ pub fn open_for_tasks(location @ Location { listen, .. }: &Location) -> Result<D
         location.enter_namespace()?;
         let socket =
             |kind, name| open(*listen, kind).map_err(Error::io(format!("listen on {listen} ({name})")));
-        Ok([socket(Type::DGRAM, "udp")?.into(), socket(Type::STREAM, "tcp")?.into()])
+        Ok([
+            socket(Type::DGRAM, "udp")?.into(),
+            socket(Type::STREAM, "tcp")?.into(),
+        ])
     };
     std::thread::scope(|scope| scope.spawn(inside).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

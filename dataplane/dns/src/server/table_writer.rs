@@ -1,7 +1,7 @@
 //! Persists the latest published DNS table in the background.
 
 use std::fs::File;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use mesh_process::essential;
 use tokio::sync::Mutex;
@@ -16,18 +16,22 @@ use crate::table_file;
 #[derive(Debug)]
 pub struct TableWriter {
     file: Arc<File>,
-    latest: std::sync::Mutex<Option<Arc<Table>>>,
+    latest: parking_lot::Mutex<Option<Arc<Table>>>,
     writing: Mutex<()>,
 }
 
 impl TableWriter {
     pub fn new(file: File) -> Self {
-        Self { file: Arc::new(file), latest: std::sync::Mutex::default(), writing: Mutex::default() }
+        Self {
+            file: Arc::new(file),
+            latest: parking_lot::Mutex::default(),
+            writing: Mutex::default(),
+        }
     }
 
     /// Schedules `table` to be written. A newer table supersedes it if the write has not started yet.
     pub fn save(self: &Arc<Self>, table: Arc<Table>) {
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(table);
+        *self.latest.lock() = Some(table);
         let table_writer = Arc::clone(self);
         essential::spawn("DNS table writer", async move { table_writer.flush().await });
     }
@@ -35,7 +39,9 @@ impl TableWriter {
     /// Waits for a write in progress, and then writes the pending table, if any. Errors are logged.
     pub async fn flush(&self) {
         let _guard = self.writing.lock().await;
-        let Some(table) = self.latest.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(table) = self.latest.lock().take() else {
+            return;
+        };
         let file = Arc::clone(&self.file);
         match tokio::task::spawn_blocking(move || table_file::save(&file, &table)).await {
             Ok(Ok(())) => {}

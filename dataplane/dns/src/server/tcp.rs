@@ -42,7 +42,9 @@ pub async fn serve(resolver: Arc<Resolver>, listener: TcpListener, client_kind: 
 }
 
 fn connection(resolver: &Arc<Resolver>, stream: TcpStream, client: IpAddr, drain: Drain) {
-    let Some(permit) = resolver.connection(client) else { return };
+    let Some(permit) = resolver.connection(client) else {
+        return;
+    };
     let resolver = Arc::clone(resolver);
     tokio::spawn(async move {
         if let Err(error) = serve_connection(&resolver, stream, client, &drain).await {
@@ -61,7 +63,10 @@ async fn serve_connection(
     stream.set_nodelay(true)?;
     let mut packet = Vec::new();
     loop {
-        let Some(length) = drain.until_stopped(timeout(IDLE_TIMEOUT, stream.read_u16())).await else {
+        let Some(length) = drain
+            .until_stopped(timeout(IDLE_TIMEOUT, stream.read_u16()))
+            .await
+        else {
             return Ok(());
         };
         let length = length??;
@@ -81,7 +86,9 @@ async fn serve_connection(
 
 async fn send(stream: &mut TcpStream, packet: &[u8]) -> io::Result<()> {
     let length = u16::try_from(packet.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
-    stream.write_all(&[&length.to_be_bytes()[..], packet].concat()).await
+    stream
+        .write_all(&[&length.to_be_bytes()[..], packet].concat())
+        .await
 }
 
 #[cfg(test)]
@@ -111,7 +118,10 @@ mod tests {
     async fn idle_stalled_and_oversized_connections_are_closed() {
         assert_eq!(seconds_until_closed(&[]).await, IDLE_TIMEOUT.as_secs());
         assert_eq!(seconds_until_closed(&[0]).await, IDLE_TIMEOUT.as_secs());
-        assert_eq!(seconds_until_closed(&[0, 30, 1, 2, 3]).await, TRANSFER_TIMEOUT.as_secs());
+        assert_eq!(
+            seconds_until_closed(&[0, 30, 1, 2, 3]).await,
+            TRANSFER_TIMEOUT.as_secs()
+        );
         assert_eq!(seconds_until_closed(&[0xff, 0xff, 1]).await, 0);
     }
 }

@@ -13,10 +13,20 @@ async fn queries_for_service_names_are_not_forwarded_upstream() {
     let (fixture, upstream) = (Fixture::new(), Upstream::start(found).await);
     let control = fixture.serving(&table(1, 3, &[upstream.address])).await;
     let dns_client = fixture.dns_client(CLIENT);
-    for kind in [RecordType::A, RecordType::AAAA, RecordType::MX, RecordType::TXT, RecordType::HTTPS] {
+    for kind in [
+        RecordType::A,
+        RecordType::AAAA,
+        RecordType::MX,
+        RecordType::TXT,
+        RecordType::HTTPS,
+    ] {
         for name in ["web.", "WEB.Front.", "tasks.web.", "tasks.web.front."] {
             let answer = dns_client.udp(&question(name, kind)).await;
-            assert_eq!(answer.metadata.response_code, ResponseCode::NoError, "{name} {kind}");
+            assert_eq!(
+                answer.metadata.response_code,
+                ResponseCode::NoError,
+                "{name} {kind}"
+            );
             assert!(answer.metadata.authoritative);
             assert_eq!(!answer.answers.is_empty(), kind == RecordType::A, "{name} {kind}");
         }
@@ -31,8 +41,17 @@ async fn queries_for_service_names_are_not_forwarded_upstream() {
 async fn unknown_internal_names_get_nxdomain_without_upstream_query() {
     let (fixture, upstream) = (Fixture::new(), Upstream::start(found).await);
     fixture.serving(&table(1, 3, &[upstream.address])).await;
-    for name in ["nosuch.front.", "tasks.nosuch.", "tasks.nosuch.front.", "9.1.0.10.in-addr.arpa."] {
-        assert_eq!(fixture.dns_client(CLIENT).addresses(name).await.0, ResponseCode::NXDomain, "{name}");
+    for name in [
+        "nosuch.front.",
+        "tasks.nosuch.",
+        "tasks.nosuch.front.",
+        "9.1.0.10.in-addr.arpa.",
+    ] {
+        assert_eq!(
+            fixture.dns_client(CLIENT).addresses(name).await.0,
+            ResponseCode::NXDomain,
+            "{name}"
+        );
     }
     assert_eq!(upstream.count(), (0, 0));
 }
@@ -50,10 +69,17 @@ async fn server_answers_known_clients_and_refuses_unknown_clients() {
     let (_, second) = dns_client.addresses("tasks.web.").await;
     assert_eq!((first.len(), second.len()), (3, 3));
     assert_eq!(first[1], second[0], "the addresses rotate by one");
-    let pointer = dns_client.udp(&question("3.1.0.10.in-addr.arpa.", RecordType::PTR)).await;
-    let RData::PTR(name) = &pointer.answers[0].data else { panic!("no PTR record: {pointer}") };
+    let pointer = dns_client
+        .udp(&question("3.1.0.10.in-addr.arpa.", RecordType::PTR))
+        .await;
+    let RData::PTR(name) = &pointer.answers[0].data else {
+        panic!("no PTR record: {pointer}")
+    };
     assert_eq!(name.to_ascii(), "web.1.abc.");
-    assert_eq!(fixture.dns_client(UNKNOWN_CLIENT).addresses("web.").await.0, ResponseCode::Refused);
+    assert_eq!(
+        fixture.dns_client(UNKNOWN_CLIENT).addresses("web.").await.0,
+        ResponseCode::Refused
+    );
     let internal = fixture.dns_client(INTERNAL);
     assert_eq!(internal.addresses("web.").await.1.len(), 1);
     assert_eq!(internal.addresses("nosuch.").await.0, ResponseCode::NXDomain);
@@ -68,12 +94,19 @@ async fn query_log_contains_each_answered_query() {
     for (from, name, expected) in [
         (CLIENT, "Web.", ["ann", "Web.", "A", "NOERROR", "10.0.1.2"]),
         (INTERNAL, "nosuch.", ["", "nosuch.", "A", "NXDOMAIN", ""]),
-        (CLIENT, "example.com.", ["ann", "example.com.", "A", "NOERROR", "192.0.2.80"]),
+        (
+            CLIENT,
+            "example.com.",
+            ["ann", "example.com.", "A", "NOERROR", "192.0.2.80"],
+        ),
     ] {
         fixture.dns_client(from).addresses(name).await;
         let entry = timeout(TEST_TIMEOUT, watch.next()).await.unwrap().unwrap();
         let answers = entry.answers.join(" ");
-        assert_eq!([&entry.task, &entry.name, &entry.kind, &entry.code, &answers], expected);
+        assert_eq!(
+            [&entry.task, &entry.name, &entry.kind, &entry.code, &answers],
+            expected
+        );
     }
 }
 
@@ -83,11 +116,17 @@ async fn long_responses_are_truncated_only_over_udp() {
     fixture.serving(&table(1, 200, &[])).await;
     let dns_client = fixture.dns_client(CLIENT);
     let plain = question("tasks.web.", RecordType::A);
-    for (question, limit) in
-        [(plain.clone(), 512), (with_edns(plain.clone(), 1000), 1000), (with_edns(plain.clone(), 4096), 1232)]
-    {
+    for (question, limit) in [
+        (plain.clone(), 512),
+        (with_edns(plain.clone(), 1000), 1000),
+        (with_edns(plain.clone(), 4096), 1232),
+    ] {
         let answer = dns_client.packet(&question.to_vec().unwrap()).await;
-        assert!(answer.len() <= limit && answer.len() + 16 > limit, "{} of {limit}", answer.len());
+        assert!(
+            answer.len() <= limit && answer.len() + 16 > limit,
+            "{} of {limit}",
+            answer.len()
+        );
         let answer = hickory_proto::op::Message::from_vec(&answer).unwrap();
         assert!(answer.metadata.truncation);
         assert_eq!(answer.edns.is_some(), question.edns.is_some());
@@ -103,7 +142,13 @@ async fn tcp_connection_stays_open_until_a_query_is_too_long() {
     fixture.serving(&table(1, 3, &[])).await;
     let mut stream = fixture.dns_client(CLIENT).connect().await;
     for _ in 0..3 {
-        assert_eq!(query_over_tcp(&mut stream, &question("web.", RecordType::A)).await.answers.len(), 1);
+        assert_eq!(
+            query_over_tcp(&mut stream, &question("web.", RecordType::A))
+                .await
+                .answers
+                .len(),
+            1
+        );
     }
     // Send a TCP length prefix that exceeds the DNS server's maximum query size. The server closes the connection
     // without waiting for the query itself.
@@ -124,9 +169,15 @@ async fn tcp_connection_limit_applies_per_client() {
         query_over_tcp(&mut stream, &web).await;
         open.push(stream);
     }
-    let end = timeout(TEST_TIMEOUT, dns_client.connect().await.read(&mut [0; 1])).await.unwrap();
+    let end = timeout(TEST_TIMEOUT, dns_client.connect().await.read(&mut [0; 1]))
+        .await
+        .unwrap();
     assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
-    assert_eq!(fixture.dns_client(INTERNAL).tcp(&web).await.answers.len(), 1, "other clients are unaffected");
+    assert_eq!(
+        fixture.dns_client(INTERNAL).tcp(&web).await.answers.len(),
+        1,
+        "other clients are unaffected"
+    );
     assert_eq!(control.stats().await.unwrap().limited, 1);
 }
 
@@ -151,10 +202,16 @@ async fn malformed_packets_are_rejected_or_dropped() {
     let mut response = whole.clone();
     response[2] |= 0x80;
     for packet in [&response, &whole[..5], &[][..], &whole] {
-        socket.send_to(packet, fixture.launch.location.listen).await.unwrap();
+        socket
+            .send_to(packet, fixture.launch.location.listen)
+            .await
+            .unwrap();
     }
     let mut buffer = [0; 512];
-    let length = timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let length = timeout(TEST_TIMEOUT, socket.recv(&mut buffer))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((&buffer[..2], code(&buffer[..length])), (&whole[..2], 0));
     assert_eq!(control.stats().await.unwrap().malformed, 6);
 }

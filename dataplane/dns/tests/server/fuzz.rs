@@ -48,7 +48,9 @@ fn questions() -> Vec<Vec<u8>> {
         ask("3.1.0.10.in-addr.arpa.", RecordType::PTR),
         ask("_80._tcp.web.", RecordType::SRV),
         ask(&long, RecordType::ANY),
-        with_edns(question("other.example.", RecordType::A), 1232).to_vec().unwrap(),
+        with_edns(question("other.example.", RecordType::A), 1232)
+            .to_vec()
+            .unwrap(),
         header(b"\xc0\x0c\0\x01\0\x01"),
         header(b"\x03abc\xc0\x10\xc0\x0c\0\x01\0\x01"),
         [&[0, 1, 1, 0], &[0xff; 8][..], &[0; 400]].concat(),
@@ -75,7 +77,10 @@ fn mutate(rng: &mut SplitMix64, questions: &[Vec<u8>], packet: &mut Vec<u8>) {
 /// Returns the resident memory of a process, in KiB.
 fn memory(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
@@ -99,7 +104,10 @@ fn send_all(server: SocketAddr, pid: u32, seed: u64) -> (u64, u64) {
             good.send(&plain).unwrap();
             let mut answer = [0; 512];
             let length = good.recv(&mut answer).unwrap();
-            assert_eq!((&answer[..2], answer[3] & 0x0f, answer[7], length), (&plain[..2], 0, 1, 37));
+            assert_eq!(
+                (&answer[..2], answer[3] & 0x0f, answer[7], length),
+                (&plain[..2], 0, 1, 37)
+            );
         }
         if number == DATAGRAMS / 2 {
             first = memory(pid);
@@ -113,11 +121,17 @@ async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let fixture = Fixture::new();
     let control = fixture.serving(&table(1, 3, &[])).await;
     let (server, pid) = (fixture.launch.location.listen, control.helper.pid());
-    let until =
-        Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 2 } else { 0 });
+    let until = Instant::now()
+        + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() {
+            2
+        } else {
+            0
+        });
     let (mut initial, mut first) = (None, 0);
     for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
-        let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();
+        let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round))
+            .await
+            .unwrap();
         if round <= WARM_UP_ROUNDS {
             first = early;
         }

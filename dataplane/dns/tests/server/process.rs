@@ -45,11 +45,18 @@ async fn running_server_is_reused_and_keeps_its_records() {
     let fixture = Fixture::new();
     let (first, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
-    assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.0, ResponseCode::ServFail, "no table yet");
+    assert_eq!(
+        fixture.dns_client(CLIENT).addresses("web.").await.0,
+        ResponseCode::ServFail,
+        "no table yet"
+    );
     assert_eq!(first.publish(&table(4, 3, &[])).await.unwrap().version, 4);
     drop(first);
     let (second, origin) = fixture.server().await;
-    assert_eq!((origin, fixture.processes()), (Origin::Adopted, vec![second.helper.pid()]));
+    assert_eq!(
+        (origin, fixture.processes()),
+        (Origin::Adopted, vec![second.helper.pid()])
+    );
     assert_eq!(second.stats().await.unwrap().table_version, 4);
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
@@ -60,14 +67,19 @@ async fn server_ignores_sighup_and_exits_on_sigterm() {
     let control = fixture.serving(&table(1, 3, &[])).await;
     let pid = pid_of(control.helper.pid());
     assert_eq!(nix::unistd::getsid(Some(pid)).unwrap(), pid);
-    let mode = std::fs::metadata(&fixture.launch.location.control).unwrap().permissions().mode();
+    let mode = std::fs::metadata(&fixture.launch.location.control)
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
     kill(pid, Signal::SIGHUP).unwrap();
     assert_eq!(control.stats().await.unwrap().table_version, 1);
     kill(pid, Signal::SIGTERM).unwrap();
     timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
     assert!(matches!(control.stats().await, Err(Error::Closed)));
-    let again = DnsControl::connect(&fixture.launch.location.control).await.map(drop);
+    let again = DnsControl::connect(&fixture.launch.location.control)
+        .await
+        .map(drop);
     assert!(matches!(again, Err(Error::Connect { .. })), "{again:?}");
 }
 
@@ -117,7 +129,10 @@ async fn corrupt_state_file_is_logged_and_renamed() {
     let aside = fixture.directory.join("dns.state.corrupt-1");
     assert_eq!(std::fs::read(&aside).unwrap(), bytes);
     let log = fixture.log();
-    assert!(log.contains(fixture.launch.args.state.to_str().unwrap()) && log.contains("checksum"), "{log}");
+    assert!(
+        log.contains(fixture.launch.args.state.to_str().unwrap()) && log.contains("checksum"),
+        "{log}"
+    );
     control.publish(&table(2, 3, &[])).await.unwrap();
     assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
 }
@@ -126,10 +141,18 @@ async fn corrupt_state_file_is_logged_and_renamed() {
 async fn listen_failure_is_reported_in_log_file() {
     let mut fixture = Fixture::new();
     let taken = std::net::TcpListener::bind(fixture.launch.location.listen).unwrap();
-    let refused = Connection::adopt_or_spawn(&fixture.launch).await.map(drop).unwrap_err();
-    assert!(matches!(&refused, Error::Start { reason, .. } if reason.contains("(tcp)")), "{refused}");
+    let refused = Connection::adopt_or_spawn(&fixture.launch)
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(
-        fixture.log().contains(&format!("listen on {} (tcp)", fixture.launch.location.listen)),
+        matches!(&refused, Error::Start { reason, .. } if reason.contains("(tcp)")),
+        "{refused}"
+    );
+    assert!(
+        fixture
+            .log()
+            .contains(&format!("listen on {} (tcp)", fixture.launch.location.listen)),
         "{}",
         fixture.log()
     );
@@ -167,17 +190,29 @@ async fn replacing_the_server_loses_no_queries() {
         let before = count.load(Ordering::Relaxed);
         let pid = spawn(&fixture.launch).await.unwrap();
         timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
-        control = DnsControl::connect(&fixture.launch.location.control).await.unwrap();
+        control = DnsControl::connect(&fixture.launch.location.control)
+            .await
+            .unwrap();
         assert_eq!(control.helper.pid(), pid);
-        assert!(count.load(Ordering::Relaxed) > before, "queries were answered during the takeover");
+        assert!(
+            count.load(Ordering::Relaxed) > before,
+            "queries were answered during the takeover"
+        );
     }
     stop.store(true, Ordering::Relaxed);
     for task in asking {
         task.await.unwrap();
     }
-    let connection = fixture.dns_client(CLIENT).tcp(&question("web.", RecordType::A)).await;
+    let connection = fixture
+        .dns_client(CLIENT)
+        .tcp(&question("web.", RecordType::A))
+        .await;
     assert_eq!(connection.answers.len(), 1);
-    assert!(fixture.log().contains("took over the sockets of the previous process"));
+    assert!(
+        fixture
+            .log()
+            .contains("took over the sockets of the previous process")
+    );
 }
 
 #[tokio::test]
@@ -237,13 +272,22 @@ async fn unresponsive_dns_server_is_replaced() {
 async fn server_rejects_unknown_control_messages_as_unsupported() {
     let fixture = Fixture::new();
     fixture.server().await;
-    let mut channel =
-        Channel::connected(UnixStream::connect(&fixture.launch.location.control).await.unwrap());
+    let mut channel = Channel::connected(
+        UnixStream::connect(&fixture.launch.location.control)
+            .await
+            .unwrap(),
+    );
     for (protocol, body) in [(99, 0_u8), (LIFECYCLE, 200)] {
         channel.send(protocol, &body).await.unwrap();
-        assert_eq!(channel.receive::<LifecycleReply>(LIFECYCLE).await.unwrap(), LifecycleReply::Unsupported);
+        assert_eq!(
+            channel.receive::<LifecycleReply>(LIFECYCLE).await.unwrap(),
+            LifecycleReply::Unsupported
+        );
     }
-    assert!(matches!(channel.request(LIFECYCLE, &Lifecycle::Hello).await, Ok(LifecycleReply::Hello(_))));
+    assert!(matches!(
+        channel.request(LIFECYCLE, &Lifecycle::Hello).await,
+        Ok(LifecycleReply::Hello(_))
+    ));
 }
 
 #[tokio::test]
@@ -262,7 +306,10 @@ async fn host_socket_is_bound_once_its_port_is_free() {
     let (mut fixture, address) = (Fixture::new(), Fixture::new().launch.location.listen);
     fixture.launch.args.node = Some(address);
     let (taken, supervisor) = (std::net::TcpListener::bind(address).unwrap(), Supervisor::start());
-    supervisor.publish(fixture.launch.clone(), Arc::new(table(1, 3, &[]))).await.unwrap();
+    supervisor
+        .publish(fixture.launch.clone(), Arc::new(table(1, 3, &[])))
+        .await
+        .unwrap();
     let (first, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Adopted);
     drop(taken);
@@ -303,8 +350,14 @@ async fn incompatible_server_is_stopped_and_replaced() {
         second_port: None,
     };
     let former = tokio::spawn(other_release(listener, identity));
-    let refused = DnsControl::connect(&fixture.launch.location.control).await.map(drop).unwrap_err();
-    assert!(matches!(refused, Error::Incompatible { protocol: 77, .. }), "{refused}");
+    let refused = DnsControl::connect(&fixture.launch.location.control)
+        .await
+        .map(drop)
+        .unwrap_err();
+    assert!(
+        matches!(refused, Error::Incompatible { protocol: 77, .. }),
+        "{refused}"
+    );
     let (control, origin) = fixture.server().await;
     assert_eq!(origin, Origin::Started);
     timeout(TEST_TIMEOUT, former).await.unwrap().unwrap().unwrap();

@@ -51,7 +51,12 @@ impl Fixture {
                 second_port: None,
                 netns: None,
             },
-            args: Args { node: None, state: directory.join("dns.state"), hold: None, maps: None },
+            args: Args {
+                node: None,
+                state: directory.join("dns.state"),
+                hold: None,
+                maps: None,
+            },
         };
         Self { directory, launch }
     }
@@ -75,7 +80,10 @@ impl Fixture {
     }
 
     pub fn dns_client(&self, from: Ipv4Addr) -> TestClient {
-        TestClient { server: self.launch.location.listen, from }
+        TestClient {
+            server: self.launch.location.listen,
+            from,
+        }
     }
 
     /// Returns the IDs of the running server processes that use this fixture's control socket.
@@ -83,7 +91,9 @@ impl Fixture {
         let socket = self.launch.location.control.as_os_str().as_encoded_bytes();
         let runs_here = |pid: &u32| {
             let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            arguments.split(|byte| *byte == 0).any(|argument| argument == socket)
+            arguments
+                .split(|byte| *byte == 0)
+                .any(|argument| argument == socket)
         };
         self.log()
             .lines()
@@ -123,13 +133,16 @@ fn free_address() -> SocketAddr {
 /// tasks in that service.
 pub fn table(version: u64, tasks: u8, upstreams: &[SocketAddr]) -> Table {
     let address = |last: u8| IpAddr::from([10, 0, 1, last]);
-    let target = |addresses| NameTarget { kind: NameKind::Service, addresses };
+    let target = |addresses| NameTarget::new(NameKind::Service, addresses);
     let zone = Zone {
         network: "front".to_owned(),
         exclusive: true,
         names: OrdMap::from(vec![
             ("web".to_owned(), target(vec![address(2)])),
-            ("tasks.web".to_owned(), target((0..tasks).map(|task| address(3 + task)).collect())),
+            (
+                "tasks.web".to_owned(),
+                target((0..tasks).map(|task| address(3 + task)).collect()),
+            ),
         ]),
         pointers: OrdMap::from(vec![(address(3), "web.1.abc".to_owned())]),
         ports: OrdMap::new(),
@@ -137,8 +150,22 @@ pub fn table(version: u64, tasks: u8, upstreams: &[SocketAddr]) -> Table {
     Table {
         version,
         clients: BTreeMap::from([
-            (CLIENT, Client { task: "ann".to_owned(), zones: vec![1], ..Client::default() }),
-            (INTERNAL, Client { zones: vec![1], internal: true, ..Client::default() }),
+            (
+                CLIENT,
+                Client {
+                    task: "ann".to_owned(),
+                    zones: vec![1],
+                    ..Client::default()
+                },
+            ),
+            (
+                INTERNAL,
+                Client {
+                    zones: vec![1],
+                    internal: true,
+                    ..Client::default()
+                },
+            ),
         ]),
         zones: BTreeMap::from([(1, zone)]),
         subnets: ["10.0.1.0/24".parse().unwrap()].into(),
@@ -175,14 +202,20 @@ impl TestClient {
         let socket = tokio::net::UdpSocket::bind((self.from, 0)).await.unwrap();
         socket.send_to(packet, self.server).await.unwrap();
         let mut buffer = [0; 4096];
-        let (length, from) = timeout(TEST_TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (length, from) = timeout(TEST_TIMEOUT, socket.recv_from(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(from, self.server);
         buffer[..length].to_vec()
     }
 
     pub async fn udp(self, question: &Message) -> Message {
         let answer = Message::from_vec(&self.packet(&question.to_vec().unwrap()).await).unwrap();
-        assert_eq!((answer.metadata.id, &answer.queries), (question.metadata.id, &question.queries));
+        assert_eq!(
+            (answer.metadata.id, &answer.queries),
+            (question.metadata.id, &question.queries)
+        );
         answer
     }
 
@@ -218,7 +251,11 @@ pub async fn query_over_tcp(stream: &mut TcpStream, question: &Message) -> Messa
 }
 
 pub fn addresses(message: &Message) -> (ResponseCode, Vec<IpAddr>) {
-    let found = message.answers.iter().filter_map(|record| record.data.ip_addr()).collect();
+    let found = message
+        .answers
+        .iter()
+        .filter_map(|record| record.data.ip_addr())
+        .collect();
     (message.metadata.response_code, found)
 }
 
@@ -238,7 +275,11 @@ impl Upstream {
         let address = free_address();
         let socket = tokio::net::UdpSocket::bind(address).await.unwrap();
         let listener = tokio::net::TcpListener::bind(address).await.unwrap();
-        let upstream = Self { address, udp: Arc::default(), tcp: Arc::default() };
+        let upstream = Self {
+            address,
+            udp: Arc::default(),
+            tcp: Arc::default(),
+        };
         tokio::spawn(Self::answer_udp(socket, behaviour, Arc::clone(&upstream.udp)));
         tokio::spawn(Self::answer_tcp(listener, behaviour, Arc::clone(&upstream.tcp)));
         upstream

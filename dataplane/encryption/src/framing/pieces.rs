@@ -19,7 +19,11 @@ pub fn split_frame(frame: &[u8], number: u64, mtu: u16, mut each: impl FnMut(&[u
     let word = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
     let mut piece = Vec::with_capacity(HEADER + payload_size);
     for (index, part) in frame.chunks(payload_size).enumerate() {
-        let header = [0x45 << 24 | word(HEADER + part.len()), word(index * payload_size), word(frame.len())];
+        let header = [
+            0x45 << 24 | word(HEADER + part.len()),
+            word(index * payload_size),
+            word(frame.len()),
+        ];
         piece.clear();
         piece.extend_from_slice(header.map(u32::to_be_bytes).as_flattened());
         piece.extend_from_slice(&number.to_be_bytes());
@@ -48,12 +52,22 @@ impl Reassembler {
         if part.len() == length {
             return Some(part.to_vec());
         }
-        let position_in_queue =
-            self.0.iter().position(|open| open.number == number).or_else(|| self.open(number, length))?;
+        let position_in_queue = self
+            .0
+            .iter()
+            .position(|open| open.number == number)
+            .or_else(|| self.open(number, length))?;
         let open = &mut self.0[position_in_queue];
-        open.bytes.get_mut(offset..)?.get_mut(..part.len())?.copy_from_slice(part);
+        open.bytes
+            .get_mut(offset..)?
+            .get_mut(..part.len())?
+            .copy_from_slice(part);
         open.missing = open.missing.checked_sub(part.len())?;
-        if open.missing == 0 { self.0.remove(position_in_queue).map(|whole| whole.bytes) } else { None }
+        if open.missing == 0 {
+            self.0.remove(position_in_queue).map(|whole| whole.bytes)
+        } else {
+            None
+        }
     }
 
     fn open(&mut self, number: u64, length: usize) -> Option<usize> {
@@ -63,7 +77,11 @@ impl Reassembler {
         if self.0.len() == MAX_PARTIAL_FRAMES {
             self.0.pop_front();
         }
-        self.0.push_back(PartialFrame { number, bytes: vec![0; length], missing: length });
+        self.0.push_back(PartialFrame {
+            number,
+            bytes: vec![0; length],
+            missing: length,
+        });
         Some(self.0.len() - 1)
     }
 }

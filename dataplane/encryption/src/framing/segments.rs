@@ -39,13 +39,17 @@ fn is_ipv6(frame: &[u8]) -> bool {
 /// Returns the offset of the transport header in a frame, and its protocol. The dataplane forwards no IP options.
 fn transport(frame: &[u8]) -> Option<(usize, u8)> {
     let (length, protocol) = if is_ipv6(frame) { (40, 6) } else { (20, 9) };
-    frame.get(IP..IP + length).map(|header| (IP + length, header[protocol]))
+    frame
+        .get(IP..IP + length)
+        .map(|header| (IP + length, header[protocol]))
 }
 
 /// Returns whether the kernel may perform the offloads that a peer requests in `frame`. A misplaced checksum would
 /// overwrite headers after the eBPF programs have checked them, and tiny segments would multiply the packets.
 pub fn has_safe_offloads(frame: &[u8]) -> bool {
-    let Some((transport, protocol)) = transport(frame) else { return false };
+    let Some((transport, protocol)) = transport(frame) else {
+        return false;
+    };
     let [start, offset] = [6, 8].map(|at| usize::from(u16::from_ne_bytes(field(frame, at))));
     // The checksum's start counts from the Ethernet header. It is further back if a task runs a tunnel of its own.
     let checksum_field = if protocol == TCP { 16 } else { 6 };
@@ -87,12 +91,23 @@ pub fn split(
     mut each: impl FnMut(&[u8]),
 ) -> Option<()> {
     let (headers, payload) = parse(frame)?;
-    let (space, segment) = (capacity(mtu) - HEADER - FIELDS - headers.len(), segment_size(headers));
+    let (space, segment) = (
+        capacity(mtu) - HEADER - FIELDS - headers.len(),
+        segment_size(headers),
+    );
     // A task can choose a tiny segment size, so put as many whole segments into a message as fit.
-    let size = if segment <= space { space - space % segment } else { space };
+    let size = if segment <= space {
+        space - space % segment
+    } else {
+        space
+    };
     for (index, data) in payload.chunks(size).enumerate() {
         let [offset, total] = [index * size, payload.len()].map(length_bytes);
-        each(encode(buffer, SEGMENT, &[&number.to_be_bytes()[4..], &offset, &total, headers, data]));
+        each(encode(
+            buffer,
+            SEGMENT,
+            &[&number.to_be_bytes()[4..], &offset, &total, headers, data],
+        ));
     }
     Some(())
 }
@@ -115,8 +130,10 @@ impl Run {
     pub fn add(&mut self, body: &[u8], mut deliver: impl FnMut(&mut [u8])) -> Option<()> {
         let (fields, frame) = body.split_first_chunk::<FIELDS>()?;
         let (headers, data) = parse(frame)?;
-        let (number, [start, total]) =
-            (field(fields, 0), [4, 6].map(|at| u16::from_be_bytes(field(fields, at))));
+        let (number, [start, total]) = (
+            field(fields, 0),
+            [4, 6].map(|at| u16::from_be_bytes(field(fields, at))),
+        );
         let end = start.checked_add(data.len().try_into().ok()?)?;
         if self.frame.is_empty() || (number, start) != (self.number, self.end) {
             self.flush(&mut deliver);
@@ -158,8 +175,10 @@ impl Run {
         let sequence = u32::from_be_bytes(field(frame, tcp + 4)).wrapping_add(self.start.into());
         let [old_length, ip_sum] = [IP + 2, IP + 10].map(|at| u16::from_be_bytes(field(frame, at)));
         let addresses = &frame[IP + if is_ipv6 { 8 } else { 12 }..tcp];
-        let tcp_sum =
-            !checksum::finish(checksum::add(checksum::pseudo([0; 4], [0; 4], TCP, tcp_length), addresses));
+        let tcp_sum = !checksum::finish(checksum::add(
+            checksum::pseudo([0; 4], [0; 4], TCP, tcp_length),
+            addresses,
+        ));
         let mut set = |at: usize, bytes: &[u8]| frame[at..][..bytes.len()].copy_from_slice(bytes);
         // The kernel rejects a `hdr_len` that exceeds the frame.
         set(2, &(14 + (length - data)).to_ne_bytes());
@@ -167,7 +186,10 @@ impl Run {
             set(IP + 4, &tcp_length.to_be_bytes());
         } else {
             set(IP + 2, &length.to_be_bytes());
-            set(IP + 10, &checksum::replace(ip_sum, old_length, length).to_be_bytes());
+            set(
+                IP + 10,
+                &checksum::replace(ip_sum, old_length, length).to_be_bytes(),
+            );
         }
         set(tcp + 4, &sequence.to_be_bytes());
         set(tcp + 16, &tcp_sum.to_ne_bytes());
@@ -185,9 +207,13 @@ mod tests {
         let length = u16::try_from(20 + data.len()).unwrap();
         let mut ip = [0x4500, 20 + length, 7, 0x4000, 0x4006, 0, 0x0a00, 1, 0x0a00, 2];
         ip[5] = !ip.iter().sum::<u16>();
-        let tcp = [0x5000 | u16::from(flags), 999, 0x1403 + 6 + length, 0].map(u16::to_be_bytes).concat();
-        let (offload, ip) =
-            ([54, 1000, 34, 16].map(u16::to_ne_bytes).concat(), ip.map(u16::to_be_bytes).concat());
+        let tcp = [0x5000 | u16::from(flags), 999, 0x1403 + 6 + length, 0]
+            .map(u16::to_be_bytes)
+            .concat();
+        let (offload, ip) = (
+            [54, 1000, 34, 16].map(u16::to_ne_bytes).concat(),
+            ip.map(u16::to_be_bytes).concat(),
+        );
         [
             &[NEEDS_CSUM, GSO_TCPV4][..],
             &offload,
@@ -215,7 +241,10 @@ mod tests {
             decoder.flush(|frame| frames.push(frame.to_vec()));
             frames
         };
-        let [head, tail] = [frame(u32::MAX, CWR, &data[..2000]), frame(2999, FIN | PSH, &data[3000..])];
+        let [head, tail] = [
+            frame(u32::MAX, CWR, &data[..2000]),
+            frame(2999, FIN | PSH, &data[3000..]),
+        ];
         assert_eq!(receive(&[0, 1, 2, 3, 4]), [&whole[..]]);
         assert_eq!(receive(&[0, 1, 3, 4]), [&head[..], &tail]);
         assert_eq!(receive(&[3, 4, 0, 1]), [tail, head]);

@@ -26,8 +26,14 @@ impl Network {
     fn new(cut: &[(usize, usize)]) -> Self {
         let addresses = ["192.0.2.1:7946", "192.0.2.2:1024", "[2001:db8::3]:3"].map(|it| it.parse().unwrap());
         let (routers, captured, delivered) = Default::default();
-        let mut network =
-            Self { routers, addresses, cut: cut.to_vec(), captured, delivered, now: Instant::now() };
+        let mut network = Self {
+            routers,
+            addresses,
+            cut: cut.to_vec(),
+            captured,
+            delivered,
+            now: Instant::now(),
+        };
         network.routers = (0..3).map(|node| network.router(node)).collect();
         network.run(12);
         network
@@ -37,7 +43,14 @@ impl Network {
         let key = |node: u8| PrivateKey::new([node + 1; 32]);
         let peer = |peer| {
             let candidates = Vec::from_iter((peer == 0).then_some(self.addresses[0].ip()));
-            (number(peer), PeerSettings { keys: vec![key(peer).public()], mtu: 1500, candidates })
+            (
+                number(peer),
+                PeerSettings {
+                    keys: vec![key(peer).public()],
+                    mtu: 1500,
+                    candidates,
+                },
+            )
         };
         let settings = Settings {
             keys: vec![key(node)],
@@ -45,6 +58,7 @@ impl Network {
             relays: Vec::from_iter((node != 0).then_some(number(0))),
             is_relay: node == 0,
             source: None,
+            withdrawals: None,
         };
         let mut router = Router::new(u32::from(node) << 24, self.now);
         router.configure(&settings, self.now);
@@ -103,18 +117,47 @@ fn frame(node: u8) -> Vec<u8> {
 #[test]
 fn relay_carries_ciphertext_until_direct_route_opens() {
     let mut network = Network::new(&[(1, 2)]);
-    assert_eq!([network.route(1, 2), network.route(2, 1)], [Some(Route::Relayed(number(0))); 2]);
+    assert_eq!(
+        [network.route(1, 2), network.route(2, 1)],
+        [Some(Route::Relayed(number(0))); 2]
+    );
     network.routers[1].send(&frame(2), network.now);
     network.settle();
     assert_eq!(network.delivered, [(2, frame(1))]);
     let (datagram, mut seen) = (network.intercept(1, 2), [0; 1000]);
     network.routers[0]
-        .receive(network.addresses[1].into(), &datagram, &mut seen, network.now, &mut |_| ())
+        .receive(
+            network.addresses[1].into(),
+            &datagram,
+            &mut seen,
+            network.now,
+            &mut |_| (),
+        )
         .unwrap();
-    assert!(!seen.windows(SECRET.len()).any(|it| it == SECRET), "the relay should not decrypt the frame");
+    assert!(
+        !seen.windows(SECRET.len()).any(|it| it == SECRET),
+        "the relay should not decrypt the frame"
+    );
     network.cut.clear();
     network.run(8);
     assert_eq!(network.route(1, 2), Some(Route::Direct(network.addresses[2])));
+}
+
+#[test]
+fn withdrawals_reach_direct_and_relayed_peers() {
+    let mut network = Network::new(&[(1, 2)]);
+    for withdrawals in [Some(vec![7; mesh_abi::probe::REPORT_LEN]), None] {
+        let settings = Settings {
+            withdrawals,
+            ..network.routers[2].settings.clone()
+        };
+        network.routers[2].configure(&settings, network.now);
+        network.run(1);
+        for router in &network.routers[..2] {
+            assert_eq!(router.status()[&number(2)].withdrawals, settings.withdrawals);
+        }
+        assert_eq!(network.routers[1].status()[&number(0)].withdrawals, None);
+    }
 }
 
 #[test]
@@ -150,16 +193,36 @@ fn worker_cannot_send_as_another_node_or_act_as_relay() {
     let mut network = Network::new(&[]);
     let stolen = network.intercept(0, 2);
     let (Router { peers, outbox, .. }, lure) = (&mut network.routers[1], "203.0.113.66:1".parse().unwrap());
-    peers.get_mut(&number(2)).unwrap().send(&frame(0), outbox, network.now);
-    send_directly(peers.get_mut(&number(2)), &Control::Located(number(0), lure), outbox);
-    send_directly(peers.get_mut(&number(2)), &Control::Forward(number(0), SECRET), outbox);
+    peers
+        .get_mut(&number(2))
+        .unwrap()
+        .send(&frame(0), outbox, network.now);
+    send_directly(
+        peers.get_mut(&number(2)),
+        &Control::Located(number(0), lure),
+        outbox,
+    );
+    send_directly(
+        peers.get_mut(&number(2)),
+        &Control::Forward(number(0), SECRET),
+        outbox,
+    );
     send_directly(peers.get_mut(&number(2)), &Control::Locate(number(0)), outbox);
-    send_directly(peers.get_mut(&number(2)), &Control::Forwarded(number(0), &stolen), outbox);
+    send_directly(
+        peers.get_mut(&number(2)),
+        &Control::Forwarded(number(0), &stolen),
+        outbox,
+    );
     network.captured.clear();
     network.settle();
     assert_eq!(network.delivered, [(2, frame(1))]);
     assert!(network.captured.iter().all(|(to, _)| *to == 2));
-    assert!(network.routers[2].peers[&number(0)].path.hops().all(|hop| hop != lure.into()));
+    assert!(
+        network.routers[2].peers[&number(0)]
+            .path
+            .hops()
+            .all(|hop| hop != lure.into())
+    );
 }
 
 #[test]
@@ -183,9 +246,12 @@ fn node_with_old_handshake_timestamps_reconnects_from_new_address() {
 fn frames_with_unsafe_offloads_are_dropped() {
     let mut network = Network::new(&[]);
     // The numbers are the segment size, and the start and offset of the checksum.
-    for (numbers, is_safe) in
-        [([1400, 34, 16], true), ([1, 34, 16], false), ([1400, 34, 2], false), ([1400, 14, 16], false)]
-    {
+    for (numbers, is_safe) in [
+        ([1400, 34, 16], true),
+        ([1, 34, 16], false),
+        ([1400, 34, 2], false),
+        ([1400, 14, 16], false),
+    ] {
         let offloads = [&[1, 1, 0, 0][..], &numbers.map(u16::to_ne_bytes).concat()].concat();
         network.routers[1].send(&[&offloads, &frame(2)[10..]].concat(), network.now);
         network.settle();
@@ -195,11 +261,27 @@ fn frames_with_unsafe_offloads_are_dropped() {
 
 #[test]
 fn handshake_flood_is_limited_per_address() {
-    let Network { mut routers, captured, addresses, .. } = Network::new(&[]);
-    let (_, initiation) = captured.iter().find(|(to, datagram)| *to == 0 && datagram[0] == 1).unwrap();
+    let Network {
+        mut routers,
+        captured,
+        addresses,
+        ..
+    } = Network::new(&[]);
+    let (_, initiation) = captured
+        .iter()
+        .find(|(to, datagram)| *to == 0 && datagram[0] == 1)
+        .unwrap();
     // The total stays below `HANDSHAKE_RATE_LIMIT`, which depends on the real time.
     let mut accepted = |from: SocketAddr, sent| {
-        (0..sent).filter_map(|_| routers[0].identify(from.into(), initiation)).count()
+        (0..sent)
+            .filter_map(|_| routers[0].identify(from.into(), initiation))
+            .count()
     };
-    assert_eq!([accepted("203.0.113.66:1".parse().unwrap(), 50), accepted(addresses[1], 1)], [32, 1]);
+    assert_eq!(
+        [
+            accepted("203.0.113.66:1".parse().unwrap(), 50),
+            accepted(addresses[1], 1)
+        ],
+        [32, 1]
+    );
 }

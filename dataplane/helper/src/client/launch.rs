@@ -29,14 +29,27 @@ pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
     if predecessor.is_none() {
         helper.check_start()?;
     }
-    let mut child = command(helper)?.spawn().map_err(Error::file("run", helper.command_line().0))?;
+    let mut child = command(helper)?
+        .spawn()
+        .map_err(Error::file("run", helper.command_line().0))?;
     let pid = child.id().unwrap_or_default();
     let report = within(START_TIMEOUT, first_line(&mut child)).await;
     let report = report.unwrap_or_else(|error| Some(error.to_string()));
     if report.as_deref() != Some(READY) {
-        child.kill().await.map_err(Error::io("kill the new helper process"))?;
-        let silent = || format!("the process exited; see the journal or {}", log_file(control).display());
-        return Err(Error::Start { name: H::NAME, reason: report.unwrap_or_else(silent) });
+        child
+            .kill()
+            .await
+            .map_err(Error::io("kill the new helper process"))?;
+        let silent = || {
+            format!(
+                "the process exited; see the journal or {}",
+                log_file(control).display()
+            )
+        };
+        return Err(Error::Start {
+            name: H::NAME,
+            reason: report.unwrap_or_else(silent),
+        });
     }
     tokio::spawn(async move {
         // The new process has no privileges left, so it cannot kill a predecessor that keeps running.
@@ -53,15 +66,31 @@ pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
 }
 
 pub(super) fn command(helper: &impl Helper) -> Result<Command, Error> {
-    let (Location { control, listen, second_port, netns }, (executable, arguments)) =
-        (helper.location(), helper.command_line());
+    let (
+        Location {
+            control,
+            listen,
+            second_port,
+            netns,
+        },
+        (executable, arguments),
+    ) = (helper.location(), helper.command_line());
     let mut command = Command::new(executable);
-    command.args(arguments).arg("--control").arg(control).arg("--listen").arg(listen.to_string());
+    command
+        .args(arguments)
+        .arg("--control")
+        .arg(control)
+        .arg("--listen")
+        .arg(listen.to_string());
     command.args(second_port.map(|port| format!("--second-port={port}")));
     if let Some(netns) = netns {
         command.arg("--netns").arg(netns);
     }
-    command.env_clear().envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    command.env_clear().envs(
+        ENVIRONMENT
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?))),
+    );
     let log = log_file(control);
     command
         .stdin(Stdio::null())
@@ -81,6 +110,10 @@ pub(super) fn open_log(path: &Path) -> io::Result<File> {
 }
 
 async fn first_line(child: &mut Child) -> Option<String> {
-    let line = BufReader::new(child.stdout.take()?.take(REPORT_MAX)).lines().next_line().await.ok()??;
+    let line = BufReader::new(child.stdout.take()?.take(REPORT_MAX))
+        .lines()
+        .next_line()
+        .await
+        .ok()??;
     Some(line.replace(char::is_control, " "))
 }

@@ -36,8 +36,11 @@ impl Predecessor {
 
     /// Waits for the process to drain, and kills it if it takes too long.
     pub async fn ensure_exit<H: Helper>(self) -> Result<(), Error> {
-        let _still_draining =
-            timeout(H::HANDOVER_DRAIN.saturating_sub(DRAIN_TIMEOUT), self.process.exited()).await;
+        let _still_draining = timeout(
+            H::HANDOVER_DRAIN.saturating_sub(DRAIN_TIMEOUT),
+            self.process.exited(),
+        )
+        .await;
         self.process.ensure_exit().await?;
         let _possibly_missing = fs::remove_file(&self.link);
         Ok(())
@@ -46,11 +49,17 @@ impl Predecessor {
 
 /// Kills the draining predecessors of the helper at `control`, and removes their links.
 pub(super) async fn kill_all(control: &Path) -> Result<(), Error> {
-    let entries =
-        control.parent().and_then(|directory| directory.read_dir().ok()).into_iter().flatten().flatten();
+    let entries = control
+        .parent()
+        .and_then(|directory| directory.read_dir().ok())
+        .into_iter()
+        .flatten()
+        .flatten();
     let (stem, mut result) = (control.with_extension(EXTENSION), Ok(()));
-    let links: Vec<_> =
-        entries.map(|entry| entry.path()).filter(|path| path.with_extension("") == stem).collect();
+    let links: Vec<_> = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.with_extension("") == stem)
+        .collect();
     for link in links {
         if let Ok((_, process)) = Channel::connect(&link).await {
             result = result.and(process.kill().await);

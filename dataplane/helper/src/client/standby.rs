@@ -43,7 +43,11 @@ pub(super) struct Standby<H: Helper> {
 
 impl<H: Helper> Standby<H> {
     pub fn new() -> Self {
-        Self { process: None, sent: Vec::new(), table: None }
+        Self {
+            process: None,
+            sent: Vec::new(),
+            table: None,
+        }
     }
 
     /// Ensures that a standby process has `table`, if `helper` needs one. An error is logged.
@@ -66,10 +70,20 @@ impl<H: Helper> Standby<H> {
             dismiss(&helper.location().control).await?;
             let mut command = command(helper)?;
             let started = UnixStream::pair().and_then(|(ours, theirs)| {
-                command.arg("--standby").stdin(OwnedFd::from(theirs.into_std()?)).stdout(Stdio::null());
-                Ok((command.spawn()?, Channel::connected(ours), helper.location().clone()))
+                command
+                    .arg("--standby")
+                    .stdin(OwnedFd::from(theirs.into_std()?))
+                    .stdout(Stdio::null());
+                Ok((
+                    command.spawn()?,
+                    Channel::connected(ours),
+                    helper.location().clone(),
+                ))
             });
-            *self = Self { process: Some(started.map_err(Error::io("start the process"))?), ..Self::new() };
+            *self = Self {
+                process: Some(started.map_err(Error::io("start the process"))?),
+                ..Self::new()
+            };
         }
         let request = &H::publication(0, table, self.table.replace(Arc::clone(table)).as_deref());
         let encoded = mesh_encoding::encode(request);
@@ -98,8 +112,9 @@ pub(crate) fn run<H: Helper>(location: Location) -> Result<(), Error> {
         let helper = H::STANDBY.ok_or(ErrorKind::Unsupported)?(location);
         // The process holds private keys, which must not end up in a core dump.
         nix::sys::prctl::set_dumpable(false)?;
-        let mut meshd =
-            Channel::accepted(UnixStream::from_std(io::stdin().as_fd().try_clone_to_owned()?.into())?);
+        let mut meshd = Channel::accepted(UnixStream::from_std(
+            io::stdin().as_fd().try_clone_to_owned()?.into(),
+        )?);
         let dismissal = UnixListener::from_std(bind(&path)?)?;
         tokio::select! {
             biased;
@@ -111,7 +126,9 @@ pub(crate) fn run<H: Helper>(location: Location) -> Result<(), Error> {
         Ok(())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.and_then(|runtime| runtime.block_on(work)).map_err(Error::io("run the standby process"))
+    runtime
+        .and_then(|runtime| runtime.block_on(work))
+        .map_err(Error::io("run the standby process"))
 }
 
 /// Acknowledges requests until meshd has exited, and returns their combination.

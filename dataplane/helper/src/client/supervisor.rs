@@ -54,7 +54,8 @@ impl<H: Helper> Supervisor<H> {
     /// Adopts or starts a process that matches `helper`, and waits until it serves from `table`. After an error, the
     /// supervisor keeps trying in the background.
     pub async fn publish(&self, helper: H, table: Arc<H::Table>) -> Result<H::Status, Error> {
-        self.order(|responder| Order::Publish(helper, table, responder)).await
+        self.order(|responder| Order::Publish(helper, table, responder))
+            .await
     }
 
     /// [Stops](super::stop) the helper at `control` until the next table is published.
@@ -139,7 +140,11 @@ impl<H: Helper> State<H> {
                 return;
             }
         }
-        let failure = self.publish(helper, table).await.err().map(|error| error.to_string());
+        let failure = self
+            .publish(helper, table)
+            .await
+            .err()
+            .map(|error| error.to_string());
         if let Some(error) = failure.as_ref().filter(|_| failure != self.logged) {
             tracing::warn!(%error, "cannot restart the {}; retrying", H::NAME);
         }
@@ -153,15 +158,20 @@ impl<H: Helper> State<H> {
     }
 
     async fn connect_and_send(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<H::Status, Error> {
-        if self.connection.as_ref().is_some_and(|running| helper.matches(running.identity())) {
+        if self
+            .connection
+            .as_ref()
+            .is_some_and(|running| helper.matches(running.identity()))
+        {
             let status = self.send_table(table).await;
             if self.connection.is_some() {
                 return status;
             }
         }
         self.connection = None;
-        let (connection, origin) =
-            Connection::adopt_or_spawn(helper).await.inspect_err(|_| self.back_off())?;
+        let (connection, origin) = Connection::adopt_or_spawn(helper)
+            .await
+            .inspect_err(|_| self.back_off())?;
         tracing::info!(pid = connection.pid(), ?origin, "connected to the {}", H::NAME);
         (self.connection, self.next_check) = (Some(connection), Instant::now() + CHECK_INTERVAL);
         self.send_table(table).await
@@ -192,7 +202,9 @@ impl<H: Helper> State<H> {
     }
 
     async fn kill(&mut self) -> Result<(), Error> {
-        let Some(connection) = self.connection.take() else { return Ok(()) };
+        let Some(connection) = self.connection.take() else {
+            return Ok(());
+        };
         connection.process.kill().await
     }
 

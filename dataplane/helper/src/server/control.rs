@@ -56,14 +56,22 @@ impl<S: Service> Control<S> {
     async fn request(&self, channel: &mut Channel, session: &mut S::Session) -> Result<(), Error> {
         let (protocol, body) = channel.frame().await?;
         if protocol == S::Helper::PROTOCOL {
-            return self.service.handle(mesh_encoding::decode(&body)?, session, channel).await;
+            return self
+                .service
+                .handle(mesh_encoding::decode(&body)?, session, channel)
+                .await;
         }
-        match mesh_encoding::decode(&body).ok().filter(|_| protocol == LIFECYCLE) {
+        match mesh_encoding::decode(&body)
+            .ok()
+            .filter(|_| protocol == LIFECYCLE)
+        {
             Some(Lifecycle::Hello) => {
                 for progress in self.service.loops() {
                     progress.step_finished().await;
                 }
-                channel.send(LIFECYCLE, &LifecycleReply::Hello(self.identity.clone())).await
+                channel
+                    .send(LIFECYCLE, &LifecycleReply::Hello(self.identity.clone()))
+                    .await
             }
             Some(Lifecycle::HandOver) => {
                 let descriptors = self.descriptors.lock().await;

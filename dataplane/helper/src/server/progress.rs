@@ -34,9 +34,16 @@ mod tests {
 
     #[test]
     fn only_a_stuck_step_fails_the_watchdog_check() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build();
         let (runtime, progress) = (runtime.unwrap(), Progress::default());
-        let passes = || runtime.block_on(within(REPLY_TIMEOUT, progress.step_finished())).is_ok();
+        let passes = || {
+            runtime
+                .block_on(within(REPLY_TIMEOUT, progress.step_finished()))
+                .is_ok()
+        };
         assert_eq!([passes(), progress.step(passes), passes()], [true, false, true]);
     }
 }

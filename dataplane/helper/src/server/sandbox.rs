@@ -59,7 +59,14 @@ impl Sandbox {
         }
         // `setuid` keeps the inheritable set, and keeps all sets if the service manager has set securebits.
         let none = CapabilitySet::empty();
-        set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+        set_capabilities(
+            None,
+            CapabilitySets {
+                effective: none,
+                permitted: none,
+                inheritable: none,
+            },
+        )?;
         prctl::set_no_new_privs()?;
         // Keep other processes with the same UID from tracing this process or reading its memory and descriptors.
         Ok(prctl::set_dumpable(false)?)
@@ -101,30 +108,55 @@ mod needs_root {
         let (mut journal, _reader) = UnixStream::pair().unwrap();
         SANDBOX.drop_privileges(&directory.join("root")).unwrap();
         assert!(!directory.exists() && !Path::new("/../etc").exists() && fs::write("/file", "").is_err());
-        assert!(Vec::<u8>::new().try_reserve(64 << 20).is_err(), "the memory limit applies");
+        assert!(
+            Vec::<u8>::new().try_reserve(64 << 20).is_err(),
+            "the memory limit applies"
+        );
         crate::server::syscalls::restrict(&SANDBOX).unwrap();
         for (name, error) in [
             ("open a file", fs::File::open("/").err()),
             ("start a process", Command::new("/bin/true").status().err()),
-            ("send a signal", nix::sys::signal::kill(nix::unistd::getpid(), None).err().map(Into::into)),
-            ("become traceable", prctl::set_dumpable(true).err().map(Into::into)),
+            (
+                "send a signal",
+                nix::sys::signal::kill(nix::unistd::getpid(), None)
+                    .err()
+                    .map(Into::into),
+            ),
+            (
+                "become traceable",
+                prctl::set_dumpable(true).err().map(Into::into),
+            ),
             ("open a Unix socket", UnixDatagram::unbound().err()),
             ("open a listener", TcpListener::bind("127.0.0.1:0").err()),
-            ("listen on a reserved port", rustix::net::listen(&journal, 1).err().map(Into::into)),
+            (
+                "listen on a reserved port",
+                rustix::net::listen(&journal, 1).err().map(Into::into),
+            ),
             (
                 "close meshd's log",
-                rustix::net::shutdown(io::stderr(), rustix::net::Shutdown::Write).err().map(Into::into),
+                rustix::net::shutdown(io::stderr(), rustix::net::Shutdown::Write)
+                    .err()
+                    .map(Into::into),
             ),
             ("copy a descriptor", journal.try_clone().err()),
             (
                 "receive a descriptor",
-                recvmsg(&journal, &mut [], &mut RecvAncillaryBuffer::default(), RecvFlags::DONTWAIT)
-                    .err()
-                    .map(Into::into),
+                recvmsg(
+                    &journal,
+                    &mut [],
+                    &mut RecvAncillaryBuffer::default(),
+                    RecvFlags::DONTWAIT,
+                )
+                .err()
+                .map(Into::into),
             ),
             ("reconfigure meshd's log", journal.set_nonblocking(true).err()),
         ] {
-            assert_eq!(error.and_then(|error| error.raw_os_error()), Some(nix::libc::ENOSYS), "{name}");
+            assert_eq!(
+                error.and_then(|error| error.raw_os_error()),
+                Some(nix::libc::ENOSYS),
+                "{name}"
+            );
         }
         journal.write_all(b"line").unwrap();
         journal.shutdown(Shutdown::Write).unwrap();
@@ -139,7 +171,14 @@ mod needs_root {
             return attack(directory.as_ref());
         }
         let (directory, mut child) = (tempfile::tempdir().unwrap(), Command::new(crate::OWN_EXECUTABLE));
-        let output = child.arg("confined_process_cannot").env(DIRECTORY, directory.path()).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+        let output = child
+            .arg("confined_process_cannot")
+            .env(DIRECTORY, directory.path())
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(" 1 passed"),
+            "{output:?}"
+        );
     }
 }

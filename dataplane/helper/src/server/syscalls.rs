@@ -88,34 +88,71 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
     // Each condition consists of an argument's index, a comparison and a value.
     let mut allow = |call, conditions: &[(u8, SeccompCmpOp, c_int)]| {
         let conditions = conditions.iter().cloned().map(|(index, comparison, value)| {
-            SeccompCondition::new(index, SeccompCmpArgLen::Dword, comparison, value.cast_unsigned().into())
+            SeccompCondition::new(
+                index,
+                SeccompCmpArgLen::Dword,
+                comparison,
+                value.cast_unsigned().into(),
+            )
         });
-        rules.entry(call).or_default().push(SeccompRule::new(conditions.collect::<Result<_, _>>()?)?);
+        rules
+            .entry(call)
+            .or_default()
+            .push(SeccompRule::new(conditions.collect::<Result<_, _>>()?)?);
         seccompiler::Result::Ok(())
     };
-    allow(libc::SYS_clone, &[(0, MaskedEq(libc::CLONE_THREAD as u64), libc::CLONE_THREAD)])?;
+    allow(
+        libc::SYS_clone,
+        &[(0, MaskedEq(libc::CLONE_THREAD as u64), libc::CLONE_THREAD)],
+    )?;
     allow(libc::SYS_tgkill, &[(0, Eq, std::process::id().cast_signed())])?;
     allow(libc::SYS_prctl, &[(0, Eq, libc::PR_SET_NAME)])?;
     allow(libc::SYS_fcntl, &[(1, Eq, libc::F_GETFD)])?;
     allow(libc::SYS_fcntl, &[(1, Eq, libc::F_GETFL)])?;
-    allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_NODELAY)])?;
+    allow(
+        libc::SYS_setsockopt,
+        &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_NODELAY)],
+    )?;
     if sandbox.connects {
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_IP), (2, Eq, libc::IP_BIND_ADDRESS_NO_PORT)])?;
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_KEEPALIVE)])?;
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_KEEPIDLE)])?;
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_RCVBUF)])?;
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_NOTSENT_LOWAT)])?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::IPPROTO_IP), (2, Eq, libc::IP_BIND_ADDRESS_NO_PORT)],
+        )?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_KEEPALIVE)],
+        )?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_KEEPIDLE)],
+        )?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_RCVBUF)],
+        )?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_NOTSENT_LOWAT)],
+        )?;
         for family in [libc::AF_INET, libc::AF_INET6] {
-            for (kind, protocol) in
-                [(libc::SOCK_DGRAM, 0), (libc::SOCK_STREAM, 0), (libc::SOCK_STREAM, libc::IPPROTO_TCP)]
-            {
-                allow(libc::SYS_socket, &[(0, Eq, family), (1, SOCKET_TYPE, kind), (2, Eq, protocol)])?;
+            for (kind, protocol) in [
+                (libc::SOCK_DGRAM, 0),
+                (libc::SOCK_STREAM, 0),
+                (libc::SOCK_STREAM, libc::IPPROTO_TCP),
+            ] {
+                allow(
+                    libc::SYS_socket,
+                    &[(0, Eq, family), (1, SOCKET_TYPE, kind), (2, Eq, protocol)],
+                )?;
             }
         }
     }
     if sandbox.listens {
         allow(libc::SYS_listen, &[(0, Gt, libc::STDERR_FILENO)])?;
-        allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_REUSEADDR)])?;
+        allow(
+            libc::SYS_setsockopt,
+            &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_REUSEADDR)],
+        )?;
     }
     if sandbox.half_closes {
         allow(libc::SYS_shutdown, &[(0, Gt, libc::STDERR_FILENO)])?;
@@ -126,6 +163,11 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
         }
     }
     let denied = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
-    let filter = SeccompFilter::new(rules, denied, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
+    let filter = SeccompFilter::new(
+        rules,
+        denied,
+        SeccompAction::Allow,
+        std::env::consts::ARCH.try_into()?,
+    )?;
     seccompiler::apply_filter_all_threads(&BpfProgram::try_from(filter)?)
 }

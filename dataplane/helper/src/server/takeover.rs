@@ -12,7 +12,9 @@ use crate::{Error, Location, OWN_EXECUTABLE, lock_file};
 /// Waits for the lock that lets only one process start at a time. Closing the file releases the lock.
 pub fn lock(control: &Path) -> Result<File, Error> {
     let path = lock_file(control);
-    File::create(&path).and_then(|file| file.lock().map(|()| file)).map_err(Error::file("lock", &path))
+    File::create(&path)
+        .and_then(|file| file.lock().map(|()| file))
+        .map_err(Error::file("lock", &path))
 }
 
 /// Everything that a helper obtains while it is still privileged.
@@ -43,14 +45,21 @@ impl<R> Takeover<R> {
             tracing::info!(pid = process.pid, "took over the sockets of the previous process");
             channel.request_exit(&process).await?;
         }
-        Ok(Self { identity, descriptors, resources, listener })
+        Ok(Self {
+            identity,
+            descriptors,
+            resources,
+            listener,
+        })
     }
 }
 
 /// Requests the descriptors of the running helper. Returns `None` if there is no helper, or after stopping a helper
 /// whose descriptors cannot be used.
 async fn inherit(control: &Path, own: &Identity) -> Result<Option<(Descriptors, Channel, Process)>, Error> {
-    let Ok((mut channel, process)) = Channel::connect(control).await else { return Ok(None) };
+    let Ok((mut channel, process)) = Channel::connect(control).await else {
+        return Ok(None);
+    };
     match hand_over(&mut channel, own).await {
         Ok(Some(descriptors)) => return Ok(Some((descriptors, channel, process))),
         Ok(None) => {
@@ -72,5 +81,7 @@ async fn hand_over(channel: &mut Channel, own: &Identity) -> Result<Option<Descr
         return Ok(None);
     };
     let received = within(REPLY_TIMEOUT, fd_passing::receive(&channel.stream)).await?;
-    Ok(received.map_err(Error::io("receive the sockets"))?.filter(|_| own.listens_like(&other)))
+    Ok(received
+        .map_err(Error::io("receive the sockets"))?
+        .filter(|_| own.listens_like(&other)))
 }

@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mesh_route::{DRAIN_LIMIT, RequestOptions};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tower::retry::budget::{Budget as _, TpsBudget};
 
@@ -15,7 +16,6 @@ use super::hold::{Hold, Waiter};
 use super::members::{Demand, Members};
 use super::pool::Task;
 use super::{Error, Record, Target, Upstream};
-use crate::lock;
 
 /// Maximum number of attempts for one request.
 pub(super) const ATTEMPTS_MAX: usize = 3;
@@ -52,12 +52,15 @@ impl Default for Balancer {
 impl Balancer {
     /// Returns a balancer for another port or network of the same service, which shares the retry budget.
     pub fn sibling(&self) -> Self {
-        Self { budget: Arc::clone(&self.budget), ..Self::default() }
+        Self {
+            budget: Arc::clone(&self.budget),
+            ..Self::default()
+        }
     }
 
     pub fn update(&self, upstream: Upstream) {
         // The lock covers both changes, so that a request finds either a task or the hold.
-        let mut members = lock(&self.members);
+        let mut members = self.members.lock();
         self.hold.set(upstream.hold_until);
         members.update(&upstream, Instant::now());
         self.options.store(upstream.requests.into());
@@ -65,7 +68,7 @@ impl Balancer {
 
     /// Starts no further attempts, and removes the tasks once their requests have had [`DRAIN_LIMIT`] to finish.
     pub fn retire(self: Arc<Self>) {
-        lock(&self.members).drain();
+        self.members.lock().drain();
         self.hold.set(None);
         tokio::spawn(async move {
             sleep(DRAIN_LIMIT).await;
@@ -75,7 +78,7 @@ impl Balancer {
 
     /// Returns the addresses of the tasks that get new requests.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        lock(&self.members).serving().map(|task| task.address).collect()
+        self.members.lock().serving().map(|task| task.address).collect()
     }
 
     /// Returns whether requests wait for a replacement task.
@@ -84,7 +87,10 @@ impl Balancer {
     }
 
     pub fn close_idle_connections(&self) {
-        lock(&self.members).tasks().for_each(|task| task.close_idle_connections());
+        self.members
+            .lock()
+            .tasks()
+            .for_each(|task| task.close_idle_connections());
     }
 
     /// Starts an attempt for a request that has found no task that listens. Fails unless a task appears during a hold.
@@ -116,18 +122,32 @@ impl Balancer {
         }
         // The only task gets a second attempt, because it may just have closed a pooled connection.
         let may_repeat = tried.len() == 1 && matches!(cause, None | Some(Error::Exchange(_)));
-        let (demand, now) =
-            (Demand { client: target.client, sticky: target.sticky, tried, may_repeat }, Instant::now());
-        let task = lock(&self.members).choose(demand, now, &mut rand::rng())?;
+        let demand = Demand {
+            client: target.client,
+            sticky: target.sticky,
+            tried,
+            may_repeat,
+        };
+        let now = Instant::now();
+        let task = self.members.lock().choose(demand, now, &mut rand::rng())?;
         let is_sticky = target.sticky == Some(task.id);
-        let attempt = Attempt { balancer: Arc::clone(self), task, started: Some(now), is_sticky };
+        let attempt = Attempt {
+            balancer: Arc::clone(self),
+            task,
+            started: Some(now),
+            is_sticky,
+        };
         if tried.is_empty() {
             self.budget.deposit();
             return Some(attempt);
         }
         // Moving an unprocessed request to a working task adds no load. A complete outage has no such task.
         let is_free = cause.is_some_and(Error::is_unprocessed)
-            && lock(&self.members).health(attempt.task.id).is_some_and(|it| it.is_working());
+            && self
+                .members
+                .lock()
+                .health(attempt.task.id)
+                .is_some_and(|it| it.is_working());
         (is_free || self.budget.withdraw()).then_some(attempt)
     }
 }
@@ -146,7 +166,7 @@ impl Attempt {
     /// Ends the wait for the response's headers.
     pub fn end_wait(&mut self, is_successful: bool) {
         if let Some(started) = self.started.take()
-            && let Some(health) = lock(&self.balancer.members).health(self.task.id)
+            && let Some(health) = self.balancer.members.lock().health(self.task.id)
         {
             health.waiting = health.waiting.saturating_sub(1);
             health.record_latency(started.elapsed(), !is_successful);
@@ -156,7 +176,12 @@ impl Attempt {
     /// Returns whether the outcome has ejected the task.
     pub(super) fn conclude(&mut self, outcome: Outcome) -> bool {
         self.end_wait(outcome == Outcome::Success);
-        !self.is_sticky && lock(&self.balancer.members).record(self.task.id, outcome, Instant::now())
+        !self.is_sticky
+            && self
+                .balancer
+                .members
+                .lock()
+                .record(self.task.id, outcome, Instant::now())
     }
 }
 

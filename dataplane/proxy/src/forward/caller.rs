@@ -54,7 +54,12 @@ impl Caller {
     pub fn new() -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let (closed, unread_uploads, backlog) = Default::default();
-        Self { id: NEXT_ID.fetch_add(1, Relaxed), closed, unread_uploads, backlog }
+        Self {
+            id: NEXT_ID.fetch_add(1, Relaxed),
+            closed,
+            unread_uploads,
+            backlog,
+        }
     }
 
     /// Returns the number of bytes that were read and not released. It is an upper bound of the buffered data.
@@ -73,13 +78,18 @@ impl Caller {
 
     /// Records that `bytes` of a metered stream were forwarded or dropped.
     pub fn release(&self, bytes: usize) {
-        self.backlog.update(Relaxed, Relaxed, |backlog| backlog.saturating_sub(bytes));
+        self.backlog
+            .update(Relaxed, Relaxed, |backlog| backlog.saturating_sub(bytes));
     }
 
     /// Releases the data of a frame. The result keeps little more than its own size alive.
     pub fn release_frame(&self, data: Bytes) -> Bytes {
         self.release(data.len());
-        if data.len() < SMALL_FRAME { Bytes::copy_from_slice(&data) } else { data }
+        if data.len() < SMALL_FRAME {
+            Bytes::copy_from_slice(&data)
+        } else {
+            data
+        }
     }
 
     /// Returns a stream that adds all bytes that it reads to the backlog.

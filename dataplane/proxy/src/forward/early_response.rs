@@ -16,7 +16,10 @@ pub(super) struct ReadToEnd<S> {
 
 impl<S> ReadToEnd<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, is_reset: false }
+        Self {
+            stream,
+            is_reset: false,
+        }
     }
 
     fn block_if_closed<T>(&mut self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -39,7 +42,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadToEnd<S> {
         let before = buffer.remaining();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let is_cut_off = self.is_reset && before > 0 && buffer.remaining() == before;
-        Poll::Ready(if is_cut_off { Err(ErrorKind::ConnectionReset.into()) } else { Ok(()) })
+        Poll::Ready(if is_cut_off {
+            Err(ErrorKind::ConnectionReset.into())
+        } else {
+            Ok(())
+        })
     }
 }
 
@@ -102,17 +109,26 @@ mod tests {
         let response = sender.send_request(Request::post("/").body("tea".to_owned()).unwrap());
         tokio::spawn(connection);
         let response = response.await.ok()?;
-        Some((response.status().as_u16(), response.into_body().collect().await.is_ok()))
+        Some((
+            response.status().as_u16(),
+            response.into_body().collect().await.is_ok(),
+        ))
     }
 
     #[tokio::test]
     async fn response_survives_failed_write() {
         for (response, expected) in [
-            ("HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno", Some((413, true))),
+            (
+                "HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno",
+                Some((413, true)),
+            ),
             ("HTTP/1.1 200 OK\r\n\r\nhalf", Some((200, false))),
             ("", None),
         ] {
-            assert_eq!(upload(ReadToEnd::new(reset_after(response).await)).await, expected);
+            assert_eq!(
+                upload(ReadToEnd::new(reset_after(response).await)).await,
+                expected
+            );
         }
     }
 

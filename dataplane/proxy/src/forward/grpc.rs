@@ -25,7 +25,9 @@ const TIMEOUT_MAX: u128 = 99_999_999;
 
 /// Returns whether the message has a content type of gRPC. gRPC-Web is ordinary HTTP.
 pub fn has_content_type(headers: &HeaderMap) -> bool {
-    let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+    let rest = headers
+        .get(CONTENT_TYPE)
+        .and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
     rest.is_some_and(|rest| !rest.starts_with(b"-"))
 }
 
@@ -62,15 +64,19 @@ pub fn trailers(status: GrpcStatus, reason: &dyn Error) -> HeaderMap {
 /// Returns a call's timeout. An invalid value is left for the server to reject.
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(TIMEOUT)?.to_str().ok()?;
-    UNITS.iter().find_map(|(suffix, unit)| unit.checked_mul(text.strip_suffix(*suffix)?.parse().ok()?))
+    UNITS
+        .iter()
+        .find_map(|(suffix, unit)| unit.checked_mul(text.strip_suffix(*suffix)?.parse().ok()?))
 }
 
 /// Replaces a call's timeout. The value is rounded up.
 pub fn set_timeout(headers: &mut HeaderMap, timeout: Duration) {
-    let mut values =
-        UNITS.iter().map(|(suffix, unit)| (timeout.as_nanos().div_ceil(unit.as_nanos()), suffix));
-    let text =
-        values.find(|(count, _)| *count <= TIMEOUT_MAX).map(|(count, suffix)| format!("{count}{suffix}"));
+    let mut values = UNITS
+        .iter()
+        .map(|(suffix, unit)| (timeout.as_nanos().div_ceil(unit.as_nanos()), suffix));
+    let text = values
+        .find(|(count, _)| *count <= TIMEOUT_MAX)
+        .map(|(count, suffix)| format!("{count}{suffix}"));
     if let Some(Ok(value)) = text.map(HeaderValue::try_from) {
         headers.insert(TIMEOUT, value);
     }

@@ -26,7 +26,9 @@ const HOP_BY_HOP: [&str; 9] = [
 /// Returns the entries of a comma-separated list, from all headers with this name.
 pub fn list(headers: &HeaderMap, name: impl AsHeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
     let values = headers.get_all(name).into_iter();
-    values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+    values
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
 }
 
 pub fn has_token(headers: &HeaderMap, name: impl AsHeaderName, token: &str) -> bool {
@@ -39,7 +41,11 @@ pub fn host(headers: &HeaderMap) -> Option<Authority> {
 
 /// Removes the headers with unwanted names, and returns whether there were any.
 pub fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) -> bool {
-    let names: Vec<_> = headers.keys().filter(|name| is_unwanted(name.as_str())).cloned().collect();
+    let names: Vec<_> = headers
+        .keys()
+        .filter(|name| is_unwanted(name.as_str()))
+        .cloned()
+        .collect();
     for name in &names {
         headers.remove(name);
     }
@@ -64,7 +70,9 @@ pub(super) fn is_unsupported<B>(response: &Response<B>, request: &Parts) -> bool
 /// Removes the headers that apply to only one connection. `keeps_upgrade` keeps those of a protocol switch.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
     let upgrade = headers.get(UPGRADE).filter(|_| keeps_upgrade).cloned();
-    let named: Vec<_> = list(headers, CONNECTION).filter_map(|it| HeaderName::from_bytes(it).ok()).collect();
+    let named: Vec<_> = list(headers, CONNECTION)
+        .filter_map(|it| HeaderName::from_bytes(it).ok())
+        .collect();
     let overridden = headers.contains_key(TRANSFER_ENCODING).then_some(CONTENT_LENGTH);
     for name in named.into_iter().filter(|name| name != HOST).chain(overridden) {
         headers.remove(name);
@@ -82,8 +90,9 @@ pub fn prepare_response<B>(response: &mut Response<B>) {
     let status = response.status();
     let headers = response.headers_mut();
     remove_hop_by_hop(headers, status == StatusCode::SWITCHING_PROTOCOLS);
-    let length =
-        list(headers, CONTENT_LENGTH).next().and_then(|it| str::from_utf8(it).ok()?.parse::<u64>().ok());
+    let length = list(headers, CONTENT_LENGTH)
+        .next()
+        .and_then(|it| str::from_utf8(it).ok()?.parse::<u64>().ok());
     match length.filter(|_| status != StatusCode::NO_CONTENT) {
         Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
         None => headers.remove(CONTENT_LENGTH),
@@ -113,7 +122,11 @@ pub fn prepare_request(head: &mut Parts, upload: &Upload) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
     // RFC 9113, section 8.2.3
-    let cookies: Vec<_> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<_> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = cookies.join(&b"; "[..]).try_into()
     {
@@ -135,7 +148,11 @@ pub fn taints_connection(head: &Parts, upload: &Upload, isolates_body: bool) -> 
 fn request(head: &Parts, body: UploadBody) -> Request<UploadBody> {
     let mut headers = head.headers.clone();
     if headers.remove(CONTENT_LENGTH).is_some() {
-        headers.extend(body.size_hint().exact().map(|length| (CONTENT_LENGTH, length.into())));
+        headers.extend(
+            body.size_hint()
+                .exact()
+                .map(|length| (CONTENT_LENGTH, length.into())),
+        );
     }
     let mut request = Request::new(body);
     (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
@@ -152,10 +169,15 @@ pub(super) fn http1(head: &Parts, body: UploadBody, is_reusable: bool) -> Reques
     }
     // Without this header, hyper drops the body of a GET.
     if request.body().size_hint().exact().is_none() {
-        request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        request
+            .headers_mut()
+            .insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     if !is_reusable {
-        request.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+        request
+            .headers_mut()
+            .entry(CONNECTION)
+            .or_insert(HeaderValue::from_static("close"));
     }
     request
 }
@@ -165,8 +187,10 @@ pub(super) fn http2(head: &Parts, body: UploadBody, is_tls: bool) -> Request<Upl
         return request(head, body);
     }
     let (mut request, mut uri) = (request(head, body), head.uri.clone().into_parts());
-    (uri.scheme, uri.authority) =
-        (Some(if is_tls { Scheme::HTTPS } else { Scheme::HTTP }), host(&head.headers));
+    (uri.scheme, uri.authority) = (
+        Some(if is_tls { Scheme::HTTPS } else { Scheme::HTTP }),
+        host(&head.headers),
+    );
     if let Ok(uri) = Uri::from_parts(uri) {
         *request.uri_mut() = uri;
         request.headers_mut().remove(HOST);

@@ -119,11 +119,19 @@ impl Health {
     /// Decides whether `rival` gets this task's turn. `relative_weight` is this task's weight divided by the rival's.
     pub fn loses_turn(&mut self, rival: &mut Self, relative_weight: f64) -> bool {
         let is_measured = self.samples.min(rival.samples) == LATENCY_SAMPLES;
-        let slowness = if is_measured { (self.log_latency - rival.log_latency).exp() } else { 1.0 };
+        let slowness = if is_measured {
+            (self.log_latency - rival.log_latency).exp()
+        } else {
+            1.0
+        };
         let load = (f64::from(self.waiting) / relative_weight.max(1.0) + LOAD_FLOOR)
             / (f64::from(rival.waiting) * relative_weight.min(1.0) + LOAD_FLOOR);
         // A task that fails quickly looks fast and idle.
-        let cost = if rival.failed_at.is_some() { 0.0 } else { slowness * load };
+        let cost = if rival.failed_at.is_some() {
+            0.0
+        } else {
+            slowness * load
+        };
         let loses = if cost <= TOLERANCE {
             (self.lost_turns, self.probe_interval) = (0, 1);
             cost * TOLERANCE >= 1.0 && rival.turns_owed > self.turns_owed + 1
@@ -149,8 +157,11 @@ impl Health {
         self.outcomes += 1;
         self.failures += u8::from(has_failed);
         self.failed_at = has_failed.then_some(now);
-        self.unavailable =
-            if outcome == Outcome::Unavailable { self.unavailable.saturating_add(1) } else { 0 };
+        self.unavailable = if outcome == Outcome::Unavailable {
+            self.unavailable.saturating_add(1)
+        } else {
+            0
+        };
         if self.failures < FAILURES_MIN {
             self.next_ejection = EJECTION.0;
         }

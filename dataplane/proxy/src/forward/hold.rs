@@ -1,15 +1,14 @@
 //! Lets requests wait while their service expects a replacement task. A waiting request's body stays unread.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use mesh_process::clock::time_until;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Error, Record, Target, fold};
-use crate::lock;
 
 /// Maximum number of requests that wait for one service.
 const WAITERS_MAX: usize = 2048;
@@ -38,7 +37,8 @@ struct Waiters {
 
 impl Hold {
     pub fn set(&self, until: Option<u64>) {
-        self.until.send_if_modified(|old| std::mem::replace(old, until) != until);
+        self.until
+            .send_if_modified(|old| std::mem::replace(old, until) != until);
     }
 
     pub fn is_active(&self) -> bool {
@@ -46,7 +46,12 @@ impl Hold {
     }
 
     pub fn waiter(&self, target: Target<'_>) -> Waiter<'_> {
-        Waiter { hold: self, client: fold(target.client), may_wait: target.may_wait, is_admitted: false }
+        Waiter {
+            hold: self,
+            client: fold(target.client),
+            may_wait: target.may_wait,
+            is_admitted: false,
+        }
     }
 }
 
@@ -63,14 +68,20 @@ impl Waiter<'_> {
     /// Returns whether [`Self::wait`] decides about a request that cannot connect. That includes its failure at the deadline.
     pub fn is_held(&self) -> bool {
         self.may_wait
-            && self.hold.until.borrow().is_some_and(|until| self.is_admitted || time_until(until).is_some())
+            && self
+                .hold
+                .until
+                .borrow()
+                .is_some_and(|until| self.is_admitted || time_until(until).is_some())
     }
 
     /// Waits until the request should try again. Returns `false` at once if there is no hold. Fails if the hold expires,
     /// or if too many requests wait.
     pub async fn wait(&mut self, record: &mut Record) -> Result<bool, Error> {
         let mut changes = self.hold.until.subscribe();
-        let Some(until) = changes.borrow().filter(|_| self.may_wait) else { return Ok(false) };
+        let Some(until) = changes.borrow().filter(|_| self.may_wait) else {
+            return Ok(false);
+        };
         let left = time_until(until).ok_or(Error::NoTask)?;
         self.admit()?;
         record.hold();
@@ -86,7 +97,7 @@ impl Waiter<'_> {
 
     fn admit(&mut self) -> Result<(), Error> {
         if !self.is_admitted {
-            let mut waiters = lock(&self.hold.waiters);
+            let mut waiters = self.hold.waiters.lock();
             if waiters.total == WAITERS_MAX
                 || waiters.by_client.get(&self.client) == Some(&CLIENT_WAITERS_MAX)
             {
@@ -111,7 +122,7 @@ impl Waiter<'_> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         if self.is_admitted {
-            let mut waiters = lock(&self.hold.waiters);
+            let mut waiters = self.hold.waiters.lock();
             waiters.total -= 1;
             if let Some(count @ 2..) = waiters.by_client.remove(&self.client) {
                 waiters.by_client.insert(self.client, count - 1);

@@ -49,7 +49,11 @@ pub struct Demand<'a> {
 impl Members {
     /// Replaces the tasks. A task that stays keeps its connections and its health.
     pub fn update(&mut self, upstream: &Upstream, now: Instant) {
-        let warm_at = if self.all.is_empty() { now } else { now + SLOW_START };
+        let warm_at = if self.all.is_empty() {
+            now
+        } else {
+            now + SLOW_START
+        };
         let mut removed: HashMap<_, _> = self.all.drain(..).map(|it| (Arc::as_ptr(&it.task), it)).collect();
         self.method = upstream.method;
         if std::mem::replace(&mut self.canary, upstream.canary) != upstream.canary {
@@ -57,21 +61,34 @@ impl Members {
         }
         self.known.retain(|_, task| task.strong_count() > 0);
         for backend in &upstream.backends {
-            let known = self.known.entry((backend.task.clone(), backend.address)).or_default();
+            let known = self
+                .known
+                .entry((backend.task.clone(), backend.address))
+                .or_default();
             let task = known.upgrade().unwrap_or_else(|| Arc::new(Task::new(backend)));
             *known = Arc::downgrade(&task);
             task.set_role(Some(backend.role));
-            crate::lock(&task.former_ports).clone_from(&backend.former_ports);
+            task.former_ports.lock().clone_from(&backend.former_ports);
             #[expect(clippy::cast_precision_loss, reason = "weights need no precision")]
-            let (role, weight) = (backend.role, backend.weight.max(1) as f64);
+            let weight = backend.weight.max(1) as f64;
+            let role = backend.role;
             let is_canary = self.canary.is_some_and(|it| it.version == backend.version);
             // A task that is starting or unhealthy is listed as draining.
-            let (credit, health) =
-                match removed.remove(&Arc::as_ptr(&task)).filter(|old| old.role != Role::Draining) {
-                    Some(old) => (old.credit * weight / old.weight, old.health),
-                    None => (0.0, Health::new(warm_at)),
-                };
-            self.all.push(Member { task, role, is_canary, weight, credit, health });
+            let (credit, health) = match removed
+                .remove(&Arc::as_ptr(&task))
+                .filter(|old| old.role != Role::Draining)
+            {
+                Some(old) => (old.credit * weight / old.weight, old.health),
+                None => (0.0, Health::new(warm_at)),
+            };
+            self.all.push(Member {
+                task,
+                role,
+                is_canary,
+                weight,
+                credit,
+                health,
+            });
         }
         for member in removed.values() {
             member.task.set_role(None);
@@ -97,21 +114,34 @@ impl Members {
 
     /// Returns the tasks that are not draining.
     pub fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.all.iter().filter(|it| it.role != Role::Draining).map(|it| &it.task)
+        self.all
+            .iter()
+            .filter(|it| it.role != Role::Draining)
+            .map(|it| &it.task)
     }
 
     pub fn health(&mut self, task: u64) -> Option<&mut Health> {
-        self.all.iter_mut().find(|it| it.task.id == task).map(|it| &mut it.health)
+        self.all
+            .iter_mut()
+            .find(|it| it.task.id == task)
+            .map(|it| &mut it.health)
     }
 
     /// Returns the serving tasks of the canary, or all other serving tasks.
     fn version(&mut self, is_canary: bool) -> impl Iterator<Item = &mut Member> {
-        self.all.iter_mut().filter(move |it| it.is_canary == is_canary && it.role != Role::Draining)
+        self.all
+            .iter_mut()
+            .filter(move |it| it.is_canary == is_canary && it.role != Role::Draining)
     }
 
     /// Returns a task that is not draining, and counts the request as [waiting](Health::waiting) there.
     pub fn choose(&mut self, demand: Demand<'_>, now: Instant, random: &mut impl Rng) -> Option<Arc<Task>> {
-        let Demand { client, sticky, tried, may_repeat } = demand;
+        let Demand {
+            client,
+            sticky,
+            tried,
+            may_repeat,
+        } = demand;
         // A retry prefers the old version, because the canary's failures are already counted.
         let (method, to_canary) = (self.method, tried.is_empty() && self.is_canary_turn(random));
         let mut ranked = Vec::with_capacity(self.all.len());
@@ -125,22 +155,32 @@ impl Members {
                     !tried.is_empty() && method != Method::Affinity && !member.health.is_working(),
                     member.health.is_ejected(now),
                     member.role,
-                    if method == Method::LeastRequests { member.task.in_flight() } else { 0 },
+                    if method == Method::LeastRequests {
+                        member.task.in_flight()
+                    } else {
+                        0
+                    },
                 );
                 ranked.push((rank, member));
             }
         }
         let best = ranked.iter().map(|(rank, _)| *rank).min()?;
-        let mut candidates: Vec<_> =
-            ranked.into_iter().filter_map(|(rank, it)| (rank == best).then_some(it)).collect();
+        let mut candidates: Vec<_> = ranked
+            .into_iter()
+            .filter_map(|(rank, it)| (rank == best).then_some(it))
+            .collect();
         let chosen = if method == Method::Affinity {
-            candidates.into_iter().max_by(|a, b| a.score(client).total_cmp(&b.score(client)))?
+            candidates
+                .into_iter()
+                .max_by(|a, b| a.score(client).total_cmp(&b.score(client)))?
         } else {
             let first = take_turn(&mut candidates, now)?;
             let rival = candidates.into_iter().choose(random).take_if(|rival| {
                 method == Method::Adaptive
                     && random.random_bool((rival.health.warmth(now) / first.health.warmth(now)).min(1.0))
-                    && first.health.loses_turn(&mut rival.health, first.weight / rival.weight)
+                    && first
+                        .health
+                        .loses_turn(&mut rival.health, first.weight / rival.weight)
             });
             rival.unwrap_or(first)
         };
@@ -152,7 +192,11 @@ impl Members {
     /// its methods would otherwise test only one of them.
     fn is_canary_turn(&mut self, random: &mut impl Rng) -> bool {
         let Some(canary) = self.canary else { return false };
-        let (left, owed) = if self.round.0 == 0 { (100, canary.percent) } else { self.round };
+        let (left, owed) = if self.round.0 == 0 {
+            (100, canary.percent)
+        } else {
+            self.round
+        };
         let is_turn = random.random_range(0..left) < owed;
         self.round = (left - 1, owed - u8::from(is_turn));
         is_turn
@@ -160,7 +204,9 @@ impl Members {
 
     /// Records an outcome, and returns whether it has ejected the task. At most half of a version's tasks are ejected.
     pub fn record(&mut self, task: u64, outcome: Outcome, now: Instant) -> bool {
-        let Some(member) = self.all.iter_mut().find(|it| it.task.id == task) else { return false };
+        let Some(member) = self.all.iter_mut().find(|it| it.task.id == task) else {
+            return false;
+        };
         if !member.health.record(outcome, now)
             || member.role == Role::Draining
             || self.method == Method::Affinity
@@ -177,7 +223,9 @@ impl Members {
         }
         rates.sort_by(f64::total_cmp);
         ejected < rates.len()
-            && self.health(task).is_some_and(|it| it.eject_if_outlier(rates[(rates.len() - 1) / 2], now))
+            && self
+                .health(task)
+                .is_some_and(|it| it.eject_if_outlier(rates[(rates.len() - 1) / 2], now))
     }
 }
 
@@ -196,7 +244,10 @@ fn take_turn<'a>(candidates: &mut Vec<&'a mut Member>, now: Instant) -> Option<&
         total += weight;
         member.credit += weight;
     }
-    let (index, _) = candidates.iter().enumerate().max_by(|(_, a), (_, b)| a.credit.total_cmp(&b.credit))?;
+    let (index, _) = candidates
+        .iter()
+        .enumerate()
+        .max_by(|(_, a), (_, b)| a.credit.total_cmp(&b.credit))?;
     candidates[index].credit -= total;
     Some(candidates.swap_remove(index))
 }

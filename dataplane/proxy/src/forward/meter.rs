@@ -1,16 +1,16 @@
 //! Collects the counts and the events of all requests for meshd. [`super::Record`] measures one request.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_traffic::{Counts, WAITING_AFTER};
+use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::TryRecvError};
 use tokio::time::Instant;
 
 use super::Upload;
-use crate::lock;
 use crate::report::{Edge, Event, Events, METHODS_MAX, OTHER_METHODS, Series};
 
 /// Maximum encoded size of one report, in bytes. The remaining series wait for the next report.
@@ -51,16 +51,23 @@ struct Methods {
 impl Meter {
     pub fn new() -> Arc<Self> {
         let (counts, pending, next_id, methods) = Default::default();
-        Arc::new(Self { counts, pending, next_id, methods, events: broadcast::Sender::new(EVENTS_MAX) })
+        Arc::new(Self {
+            counts,
+            pending,
+            next_id,
+            methods,
+            events: broadcast::Sender::new(EVENTS_MAX),
+        })
     }
 
     /// Returns the name of a gRPC method if it is counted separately. Only a method that `is_implemented` gets a slot, so
     /// that a caller cannot fill the slots with arbitrary paths.
     pub(super) fn method(&self, edge: &Arc<Edge>, name: &str, is_implemented: bool) -> Option<Arc<str>> {
-        let mut all = lock(&self.methods);
-        let Methods { names, .. } = all
-            .entry(Arc::clone(edge))
-            .or_insert_with(|| Methods { names: HashSet::new(), since: Instant::now() });
+        let mut all = self.methods.lock();
+        let Methods { names, .. } = all.entry(Arc::clone(edge)).or_insert_with(|| Methods {
+            names: HashSet::new(),
+            since: Instant::now(),
+        });
         if is_implemented && names.len() < METHODS_MAX {
             names.insert(name.into());
         }
@@ -69,15 +76,21 @@ impl Meter {
 
     /// Returns the counts since the previous call.
     pub fn take(&self) -> Vec<(Series, Counts)> {
-        lock(&self.methods).retain(|_, methods| methods.since.elapsed() < METHODS_LIFETIME);
-        let mut all = lock(&self.counts);
-        all.values_mut().for_each(|counts| (counts.open, counts.waiting) = (0, 0));
-        for (key, started, upload) in lock(&self.pending).values() {
+        self.methods
+            .lock()
+            .retain(|_, methods| methods.since.elapsed() < METHODS_LIFETIME);
+        let mut all = self.counts.lock();
+        for counts in all.values_mut() {
+            counts.open = 0;
+            counts.waiting = 0;
+        }
+        for (key, started, upload) in self.pending.lock().values() {
             let counts = all.entry(key.clone()).or_default();
             counts.open += 1;
             counts.waiting += u64::from(upload.idle_since(*started).elapsed() >= WAITING_AFTER);
         }
-        let (mut report, mut size) = (Vec::new(), 0);
+        let mut report = Vec::new();
+        let mut size = 0;
         // The new map has another order, so no series is postponed forever.
         for (key, counts) in std::mem::take(&mut *all) {
             if size > REPORT_MAX {
@@ -98,8 +111,10 @@ impl Meter {
 
     /// Returns the events since the previous call with the same `subscription`.
     pub fn events(&self, subscription: &mut Subscription) -> Events {
-        let (receiver, mut events) =
-            (subscription.get_or_insert_with(|| self.events.subscribe()), Events::default());
+        let (receiver, mut events) = (
+            subscription.get_or_insert_with(|| self.events.subscribe()),
+            Events::default(),
+        );
         while events.requests.len() < EVENTS_MAX {
             match receiver.try_recv() {
                 Ok(event) => events.requests.push(*event),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::Response;
@@ -16,6 +16,7 @@ use hyper::rt::Executor as _;
 use hyper_util::rt::TokioIo;
 use mesh_route::BackendProtocol;
 use nix::sys::socket::{setsockopt, sockopt};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -31,7 +32,6 @@ use super::{
     BUFFER_MAX, Backend, Caller, Error, HEADERS_MAX, Role, STREAM_WINDOW, Target, UNSENT_MAX, grpc, headers,
     tls,
 };
-use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
@@ -104,7 +104,11 @@ struct Key {
 
 /// Returns the only user of a connection. A caller could make the server close an HTTP/2 connection that others are using.
 fn owner(target: Target<'_>, is_http2: bool) -> Option<&Caller> {
-    if is_http2 { Some(target.caller) } else { target.alias.map(|alias| &alias.owner) }
+    if is_http2 {
+        Some(target.caller)
+    } else {
+        target.alias.map(|alias| &alias.owner)
+    }
 }
 
 /// A handle to a connection, which closes when its last handle is dropped.
@@ -134,8 +138,13 @@ impl Drop for Shared {
 impl Sender {
     /// Returns another handle to an HTTP/2 connection.
     fn share(&self) -> Option<Self> {
-        let Protocol::Http2(sender) = &self.protocol else { return None };
-        Some(Self { protocol: Protocol::Http2(sender.clone()), shared: Arc::clone(&self.shared) })
+        let Protocol::Http2(sender) = &self.protocol else {
+            return None;
+        };
+        Some(Self {
+            protocol: Protocol::Http2(sender.clone()),
+            shared: Arc::clone(&self.shared),
+        })
     }
 
     fn is_ready(&self) -> bool {
@@ -183,7 +192,11 @@ impl Task {
 
     /// Returns the port on which this task receives the requests for `target`.
     fn port(&self, target: Target<'_>) -> u16 {
-        lock(&self.former_ports).get(&target.port).copied().unwrap_or(target.port)
+        self.former_ports
+            .lock()
+            .get(&target.port)
+            .copied()
+            .unwrap_or(target.port)
     }
 
     pub(super) fn in_flight(&self) -> usize {
@@ -191,9 +204,10 @@ impl Task {
     }
 
     pub(super) fn set_role(&self, role: Option<Role>) {
-        self.role.send_if_modified(|old| std::mem::replace(old, role) != role);
+        self.role
+            .send_if_modified(|old| std::mem::replace(old, role) != role);
         if !self.is_serving() {
-            lock(&self.pool).clear();
+            self.pool.lock().clear();
         }
     }
 
@@ -203,7 +217,7 @@ impl Task {
 
     pub(super) fn close_idle_connections(&self) {
         let now = Instant::now();
-        lock(&self.pool).retain(|_, Connections { reusable, opening }| {
+        self.pool.lock().retain(|_, Connections { reusable, opening }| {
             reusable.retain(|(sender, expiry)| now < *expiry && !sender.shared.closes.token().is_cancelled());
             !reusable.is_empty() || Arc::strong_count(opening) > 1
         });
@@ -217,7 +231,10 @@ impl Task {
     pub async fn while_present(self: Arc<Self>, work: impl Future) {
         let absent = async {
             self.removed().await;
-            while timeout(REMOVAL_GRACE, self.role.subscribe().wait_for(Option::is_some)).await.is_ok() {
+            while timeout(REMOVAL_GRACE, self.role.subscribe().wait_for(Option::is_some))
+                .await
+                .is_ok()
+            {
                 self.removed().await;
             }
         };
@@ -237,7 +254,11 @@ impl Task {
         is_repeatable: bool,
     ) -> Result<(Response<Incoming>, Lease), Error> {
         let is_http2 = target.uses_http2(head);
-        let idle_timeout = if grpc::is_call(head) { GRPC_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let idle_timeout = if grpc::is_call(head) {
+            GRPC_IDLE_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
         let mut key = Key {
             uploader: None,
             port: self.port(target),
@@ -247,7 +268,12 @@ impl Task {
                 .then(|| tls::server_name(head).unwrap_or(self.address.into())),
         };
         self.in_flight.fetch_add(1, Relaxed);
-        let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
+        let mut lease = Lease {
+            task: Arc::clone(self),
+            is_fresh: false,
+            sender: None,
+            reuse: None,
+        };
         let uploader = (!is_http2).then_some(target.caller.id);
         let mut resent = 0;
         loop {
@@ -265,10 +291,14 @@ impl Task {
             let response = async {
                 match &mut sender.protocol {
                     Protocol::Http1(sender) => {
-                        sender.try_send_request(headers::http1(head, upload.body(), is_reusable)).await
+                        sender
+                            .try_send_request(headers::http1(head, upload.body(), is_reusable))
+                            .await
                     }
                     Protocol::Http2(sender) => {
-                        sender.try_send_request(headers::http2(head, upload.body(), key.tls.is_some())).await
+                        sender
+                            .try_send_request(headers::http2(head, upload.body(), key.tls.is_some()))
+                            .await
                     }
                 }
             };
@@ -303,22 +333,32 @@ impl Task {
     }
 
     fn take(&self, key: &Key, idle_timeout: Duration) -> Option<Sender> {
-        let (mut pool, now) = (lock(&self.pool), Instant::now());
+        let mut pool = self.pool.lock();
+        let now = Instant::now();
         let connections = &mut pool.get_mut(key)?.reusable;
-        let index = connections.iter().rposition(|(sender, expiry)| now < *expiry && sender.is_ready())?;
+        let index = connections
+            .iter()
+            .rposition(|(sender, expiry)| now < *expiry && sender.is_ready())?;
         connections[index].1 = now + idle_timeout;
-        connections[index].0.share().or_else(|| Some(connections.remove(index).0))
+        connections[index]
+            .0
+            .share()
+            .or_else(|| Some(connections.remove(index).0))
     }
 
     fn put(&self, key: Key, sender: Sender, expiry: Instant) {
-        let mut pool = lock(&self.pool);
+        let mut pool = self.pool.lock();
         if self.is_serving() {
             pool.entry(key).or_default().reusable.push((sender, expiry));
         }
     }
 
     pub(super) async fn connect(&self, target: Target<'_>) -> io::Result<TcpStream> {
-        let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        let socket = if self.address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_MAX)?;
         SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
@@ -344,7 +384,7 @@ impl Task {
         if !key.is_http2 {
             return Ok((self.open(key, target).await?, true));
         }
-        let opening = Arc::clone(&lock(&self.pool).entry(key.clone()).or_default().opening);
+        let opening = Arc::clone(&self.pool.lock().entry(key.clone()).or_default().opening);
         let _turn = timeout(SETTINGS_TIMEOUT, opening.lock()).await?;
         if let Some(shared) = self.take(key, idle_timeout) {
             return Ok((shared, false));
@@ -372,10 +412,19 @@ impl Task {
         is_http2: bool,
         target: Target<'_>,
     ) -> io::Result<Sender> {
-        let unused = owner(target, is_http2).map(|it| it.closed.child_token()).unwrap_or_default();
-        let executor = Executor { task: Arc::clone(self), unused, polled: Arc::default() };
+        let unused = owner(target, is_http2)
+            .map(|it| it.closed.child_token())
+            .unwrap_or_default();
+        let executor = Executor {
+            task: Arc::clone(self),
+            unused,
+            polled: Arc::default(),
+        };
         OPEN.fetch_add(1, Relaxed);
-        let shared = Arc::new(Shared { limit: 1.into(), closes: executor.unused.clone().drop_guard() });
+        let shared = Arc::new(Shared {
+            limit: 1.into(),
+            closes: executor.unused.clone().drop_guard(),
+        });
         if !is_http2 {
             let mut builder = http1::Builder::new();
             let (sender, connection) = builder
@@ -391,7 +440,10 @@ impl Task {
                 .await
                 .map_err(io::Error::other)?;
             executor.execute(connection.with_upgrades());
-            return Ok(Sender { protocol: Protocol::Http1(sender), shared });
+            return Ok(Sender {
+                protocol: Protocol::Http1(sender),
+                shared,
+            });
         }
         let (sender, mut connection) = http2::Builder::new(executor.clone())
             .initial_max_send_streams(0)
@@ -414,15 +466,23 @@ impl Task {
             }
             Ok(connection.current_max_send_streams())
         };
-        shared.limit.store(timeout(SETTINGS_TIMEOUT, settings).await??.min(STREAMS_MAX), Relaxed);
+        shared.limit.store(
+            timeout(SETTINGS_TIMEOUT, settings).await??.min(STREAMS_MAX),
+            Relaxed,
+        );
         let weak = Arc::downgrade(&shared);
         executor.execute(std::future::poll_fn(move |context| {
             if let Some(shared) = weak.upgrade() {
-                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX), Relaxed);
+                shared
+                    .limit
+                    .store(connection.current_max_send_streams().min(STREAMS_MAX), Relaxed);
             }
             Pin::new(&mut connection).poll(context)
         }));
-        Ok(Sender { protocol: Protocol::Http2(sender), shared })
+        Ok(Sender {
+            protocol: Protocol::Http2(sender),
+            shared,
+        })
     }
 }
 

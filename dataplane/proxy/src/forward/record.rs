@@ -17,7 +17,6 @@ use super::balance::Attempt;
 use super::health::Outcome;
 use super::meter::{Key, Meter};
 use super::{Client, Error, Upload, grpc};
-use crate::lock;
 use crate::report::{Edge, Event};
 
 /// The HTTP methods that are counted separately.
@@ -102,7 +101,10 @@ impl Record {
         let call = head.filter(|head| grpc::is_call(head));
         let method = match call {
             Some(call) => meter.and_then(|it| it.method(&edge, method_of(&call.uri), false)),
-            None => head.map(|it| it.method.as_str()).filter(|it| HTTP_METHODS.contains(it)).map(Arc::from),
+            None => head
+                .map(|it| it.method.as_str())
+                .filter(|it| HTTP_METHODS.contains(it))
+                .map(Arc::from),
         };
         let group = if let Client::Outside(address) = client {
             client_group(outside_caller(super::fold(address)))
@@ -112,7 +114,12 @@ impl Record {
         Self {
             meter: meter.cloned(),
             id: meter.map_or(0, |it| it.next_id.fetch_add(1, Relaxed)),
-            key: Key { edge, task: None, client: group, method },
+            key: Key {
+                edge,
+                task: None,
+                client: group,
+                method,
+            },
             client,
             line: head.map(|it| (it.method.clone(), it.uri.clone())),
             upload: upload.cloned().unwrap_or_default(),
@@ -138,7 +145,7 @@ impl Record {
 
     fn count_at(&self, key: Key, change: impl FnOnce(&mut Counts)) {
         if let Some(meter) = &self.meter {
-            change(lock(&meter.counts).entry(key).or_default());
+            change(meter.counts.lock().entry(key).or_default());
         }
     }
 
@@ -151,18 +158,28 @@ impl Record {
     }
 
     fn end_wait(&self) {
-        drop(self.meter.as_ref().and_then(|meter| lock(&meter.pending).remove(&self.id)));
+        let Some(meter) = &self.meter else { return };
+        // The entry holds the upload, which is dropped after the lock is released.
+        let entry = meter.pending.lock().remove(&self.id);
+        drop(entry);
     }
 
     pub(super) fn begin(&mut self, attempt: Attempt) {
         if self.task.replace(Arc::clone(&attempt.task.name)).is_some() {
             self.retries += 1;
             self.count(|counts| counts.retries += 1);
-        } else if let Some(meter) = self.meter.as_ref().filter(|_| !self.is_counted) {
+        } else if !self.is_counted
+            && let Some(meter) = &self.meter
+        {
             self.key.task = Some((Arc::clone(&attempt.task.name), attempt.task.version));
-            lock(&meter.pending).insert(self.id, (self.key.clone(), self.started, self.upload.clone()));
+            meter
+                .pending
+                .lock()
+                .insert(self.id, (self.key.clone(), self.started, self.upload.clone()));
         }
-        (self.attempt, self.response, self.grpc) = (Some(attempt), None, None);
+        self.attempt = Some(attempt);
+        self.response = None;
+        self.grpc = None;
     }
 
     /// Counts the request as held, unless it has been held before.
@@ -189,19 +206,30 @@ impl Record {
     pub(super) fn fail(&mut self, error: &Error) {
         self.judge(Outcome::Unavailable);
         self.conclude(|counts| {
-            *(if error.is_unprocessed() { &mut counts.refused } else { &mut counts.aborted }) += 1;
+            *(if error.is_unprocessed() {
+                &mut counts.refused
+            } else {
+                &mut counts.aborted
+            }) += 1;
         });
     }
 
     /// Logs why the last attempt got no valid response from `port`.
     pub(super) fn log_failure(&self, port: u16, error: &Error) {
-        let (Some(task), Some((method, uri))) = (&self.task, &self.line) else { return };
+        let (Some(task), Some((method, uri))) = (&self.task, &self.line) else {
+            return;
+        };
         // The message includes the first source, but hyper's messages omit their own sources.
-        let root = std::iter::successors(error.source(), |&it| it.source()).skip(1).last();
+        let root = std::iter::successors(error.source(), |&it| it.source())
+            .skip(1)
+            .last();
         let cause = root.map_or_else(|| error.to_string(), |root| format!("{error}: {root}"));
         let request = format!("method={:.16} path={:?}", method.as_str(), path_of(uri));
-        Line::Failure(format!("task={task} port={port} {request} retries={} cause={cause:?}", self.retries))
-            .log();
+        Line::Failure(format!(
+            "task={task} port={port} {request} retries={} cause={cause:?}",
+            self.retries
+        ))
+        .log();
     }
 
     pub(super) fn judge(&mut self, outcome: Outcome) {
@@ -209,7 +237,13 @@ impl Record {
             && attempt.conclude(outcome)
         {
             let task = Some((Arc::clone(&attempt.task.name), attempt.task.version));
-            self.count_at(Key { task, ..self.key.clone() }, |counts| counts.ejections += 1);
+            self.count_at(
+                Key {
+                    task,
+                    ..self.key.clone()
+                },
+                |counts| counts.ejections += 1,
+            );
         }
     }
 
@@ -254,7 +288,9 @@ impl Record {
 
     /// Returns the HTTP status of the response, or the equivalent of its gRPC status.
     fn status(&self) -> Option<u16> {
-        self.grpc.map(GrpcStatus::http).or(self.response.map(|(status, _)| status.as_u16()))
+        self.grpc
+            .map(GrpcStatus::http)
+            .or(self.response.map(|(status, _)| status.as_u16()))
     }
 
     /// Returns the outcome according to the response so far.
@@ -267,7 +303,9 @@ impl Record {
     }
 
     fn settle(&mut self) {
-        let (Some(status), grpc) = (self.status(), self.grpc) else { return };
+        let (Some(status), grpc) = (self.status(), self.grpc) else {
+            return;
+        };
         // A client could get any task ejected by withholding its request, or with an impossible deadline. A task's short
         // deadlines still count against a canary.
         if grpc == Some(GrpcStatus::DEADLINE_EXCEEDED) && self.deadline.is_some() && !self.is_abandoned() {
@@ -282,7 +320,9 @@ impl Record {
             self.name_method();
         }
         self.judge(self.outcome());
-        let latency = self.response.map_or_else(|| self.started.elapsed(), |(_, latency)| latency);
+        let latency = self
+            .response
+            .map_or_else(|| self.started.elapsed(), |(_, latency)| latency);
         self.conclude(|counts| {
             counts.record_response(status, latency);
             if let Some(status) = grpc {
@@ -313,7 +353,11 @@ impl Record {
             })));
         }
         if let Some(start) = &self.log {
-            let task = self.task.as_ref().map(|name| format!(" task={name}")).unwrap_or_default();
+            let task = self
+                .task
+                .as_ref()
+                .map(|name| format!(" task={name}"))
+                .unwrap_or_default();
             // nginx logs 499 for a request that the client has cancelled.
             let (status, bytes, millis) = (status.unwrap_or(499), self.response_bytes, elapsed.as_millis());
             Line::Access(format!("{start}{task} status={status} bytes={bytes} ms={millis}")).log();
@@ -325,9 +369,15 @@ impl Drop for Record {
     fn drop(&mut self) {
         let elapsed = self.started.elapsed();
         // The client's timer has started earlier than the proxy's, so an expired call arrives as a cancellation.
-        let has_expired = self.deadline.is_some_and(|deadline| self.started + elapsed * 5 / 4 >= deadline);
+        let has_expired = self
+            .deadline
+            .is_some_and(|deadline| self.started + elapsed * 5 / 4 >= deadline);
         if self.awaits_trailers() || (has_expired && self.response.is_none()) {
-            self.end_call(if has_expired { GrpcStatus::DEADLINE_EXCEEDED } else { GrpcStatus::CANCELLED });
+            self.end_call(if has_expired {
+                GrpcStatus::DEADLINE_EXCEEDED
+            } else {
+                GrpcStatus::CANCELLED
+            });
         }
         let is_abandoned = (self.attempt.is_some() || self.is_held) && self.is_abandoned();
         if is_abandoned {

@@ -16,8 +16,10 @@ use tokio_rustls::client::TlsStream;
 static CONNECTOR: LazyLock<Result<TlsConnector, Error>> = LazyLock::new(|| {
     let builder = ClientConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()?;
-    let mut config =
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate)).with_no_client_auth();
+    let mut config = builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate))
+        .with_no_client_auth();
     // Sessions are stored by host name, which the tasks of several services can share.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config).into())
@@ -25,7 +27,11 @@ static CONNECTOR: LazyLock<Result<TlsConnector, Error>> = LazyLock::new(|| {
 
 /// Returns the request's host, for the server name indication.
 pub fn server_name(head: &Parts) -> Option<ServerName<'static>> {
-    super::headers::host(&head.headers)?.host().to_owned().try_into().ok()
+    super::headers::host(&head.headers)?
+        .host()
+        .to_owned()
+        .try_into()
+        .ok()
 }
 
 pub async fn connect(
@@ -34,7 +40,12 @@ pub async fn connect(
     is_http2: bool,
 ) -> io::Result<TlsStream<TcpStream>> {
     let protocol = if is_http2 { "h2" } else { "http/1.1" };
-    CONNECTOR.as_ref().map_err(io::Error::other)?.with_alpn(vec![protocol.into()]).connect(name, stream).await
+    CONNECTOR
+        .as_ref()
+        .map_err(io::Error::other)?
+        .with_alpn(vec![protocol.into()])
+        .connect(name, stream)
+        .await
 }
 
 #[derive(Debug)]
@@ -71,6 +82,8 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -1,7 +1,7 @@
 //! The body of a request. It is streamed, and a copy of a small body is kept for retries.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::EXPECT;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Version};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{BUFFER_MAX, Caller, Profile, grpc};
-use crate::lock;
 
 /// Maximum time that a client may pause in a body. It applies neither to gRPC streams nor in the request proxy.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
@@ -91,43 +91,59 @@ impl Upload {
 
     /// Returns the number of bytes received so far.
     pub fn received(&self) -> u64 {
-        self.0.as_deref().map_or(0, |source| lock(source).received)
+        self.0.as_deref().map_or(0, |source| source.lock().received)
     }
 
     /// Returns the time since which the task has neither taken nor awaited data, for a request that has `started`.
     pub(super) fn idle_since(&self, started: Instant) -> Instant {
-        let source = self.0.as_deref().map(lock);
-        source.map_or(started, |it| if it.stall.is_some() { Instant::now() } else { it.progress })
+        let source = self.0.as_deref().map(Mutex::lock);
+        source.map_or(started, |it| {
+            if it.stall.is_some() {
+                Instant::now()
+            } else {
+                it.progress
+            }
+        })
     }
 
     /// Returns whether any trailers are forwarded.
     pub(super) fn keeps_trailers(&self) -> bool {
-        self.0.as_deref().is_some_and(|source| lock(source).trailers.is_some())
+        self.0
+            .as_deref()
+            .is_some_and(|source| source.lock().trailers.is_some())
     }
 
     /// Limits the body to `limit` bytes. Fails if the announced length is greater.
     pub fn limit(&self, limit: u64) -> Result<(), UploadError> {
-        let Some(mut source) = self.0.as_deref().map(lock) else { return Ok(()) };
+        let Some(mut source) = self.0.as_deref().map(Mutex::lock) else {
+            return Ok(());
+        };
         source.limit = limit;
-        if source.length > Some(limit) { Err(UploadError::TooLarge) } else { Ok(()) }
+        if source.length > Some(limit) {
+            Err(UploadError::TooLarge)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.0.as_deref().is_none_or(|source| lock(source).body.is_none())
+        self.0
+            .as_deref()
+            .is_none_or(|source| source.lock().body.is_none())
     }
 
     pub(super) fn error(&self) -> Option<UploadError> {
-        lock(self.0.as_ref()?).error
+        self.0.as_ref()?.lock().error
     }
 
     /// Returns whether the body can be sent again from its start.
     pub(super) fn can_rewind(&self) -> bool {
-        self.0.as_deref().is_none_or(|source| lock(source).can_rewind())
+        self.0.as_deref().is_none_or(|source| source.lock().can_rewind())
     }
 
     /// Detaches the previous attempt, unless that attempt has meanwhile read too much. Returns whether it did so.
     pub(super) fn rewind(&self) -> bool {
-        self.0.as_deref().map(lock).is_none_or(|mut source| {
+        self.0.as_deref().map(Mutex::lock).is_none_or(|mut source| {
             let can_rewind = source.can_rewind();
             source.attempt = source.attempt.wrapping_add(can_rewind.into());
             can_rewind
@@ -137,7 +153,7 @@ impl Upload {
     pub(super) fn body(&self) -> UploadBody {
         UploadBody {
             source: self.0.clone(),
-            attempt: self.0.as_deref().map_or(0, |it| lock(it).attempt),
+            attempt: self.0.as_deref().map_or(0, |it| it.lock().attempt),
             sent: 0,
         }
     }
@@ -153,7 +169,9 @@ impl Source {
     }
 
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, UploadError>> {
-        let Some(body) = &mut self.body else { return Poll::Ready(Ok(None)) };
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(Ok(None));
+        };
         let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
             let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
             self.unread = None;
@@ -164,7 +182,11 @@ impl Source {
             };
         };
         (self.stall, self.progress) = (None, Instant::now());
-        let data = match frame.transpose().map_err(|_| UploadError::Broken)?.map(Frame::into_data) {
+        let data = match frame
+            .transpose()
+            .map_err(|_| UploadError::Broken)?
+            .map(Frame::into_data)
+        {
             Some(Ok(data)) => Some(self.caller.release_frame(data)),
             Some(Err(frame)) => {
                 self.trailers = self.trailers.take().and(frame.into_trailers().ok());
@@ -180,13 +202,20 @@ impl Source {
             self.body = None;
         }
         let bytes = data.as_deref().unwrap_or_default();
-        self.unread = self.body.as_ref().map(|_| Arc::downgrade(&self.caller.unread_uploads));
+        self.unread = self
+            .body
+            .as_ref()
+            .map(|_| Arc::downgrade(&self.caller.unread_uploads));
         self.received += bytes.len() as u64;
         match &mut self.copy {
             Some(copy) if self.received <= BUFFER_MAX.into() => copy.extend_from_slice(bytes),
             copy => *copy = None,
         }
-        Poll::Ready(if self.received > self.limit { Err(UploadError::TooLarge) } else { Ok(data) })
+        Poll::Ready(if self.received > self.limit {
+            Err(UploadError::TooLarge)
+        } else {
+            Ok(data)
+        })
     }
 }
 
@@ -217,12 +246,18 @@ impl Body for UploadBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let this = self.get_mut();
-        let Some(source) = &this.source else { return Poll::Ready(None) };
-        let mut source = lock(source);
+        let Some(source) = &this.source else {
+            return Poll::Ready(None);
+        };
+        let mut source = source.lock();
         let data = if source.attempt != this.attempt {
             Err(UploadError::Broken)
         } else if this.sent < source.received {
-            source.copy.as_deref().map(|copy| Some(Bytes::copy_from_slice(copy))).ok_or(UploadError::Broken)
+            source
+                .copy
+                .as_deref()
+                .map(|copy| Some(Bytes::copy_from_slice(copy)))
+                .ok_or(UploadError::Broken)
         } else {
             ready!(source.poll_data(context)).inspect_err(|error| source.error = Some(*error))
         };
@@ -237,12 +272,17 @@ impl Body for UploadBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let source = self.source.as_deref().map(lock);
+        let source = self.source.as_deref().map(Mutex::lock);
         source.is_none_or(|it| it.body.is_none() && it.received == self.sent && it.trailers().is_none())
     }
 
     fn size_hint(&self) -> SizeHint {
-        let length = self.source.as_deref().map_or(Some(0), |source| lock(source).length);
-        length.map_or_else(SizeHint::new, |length| SizeHint::with_exact(length.saturating_sub(self.sent)))
+        let length = self
+            .source
+            .as_deref()
+            .map_or(Some(0), |source| source.lock().length);
+        length.map_or_else(SizeHint::new, |length| {
+            SizeHint::with_exact(length.saturating_sub(self.sent))
+        })
     }
 }

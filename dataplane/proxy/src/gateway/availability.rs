@@ -55,7 +55,8 @@ impl Availability {
     /// Takes a new table into account.
     pub fn configure(&self, routes: &Routes) {
         let new = routes.ports_without_keys();
-        self.reasons.send_if_modified(|it| std::mem::replace(&mut it.lack_keys, new) != new);
+        self.reasons
+            .send_if_modified(|it| std::mem::replace(&mut it.lack_keys, new) != new);
         self.configured.notify_one();
     }
 
@@ -71,7 +72,12 @@ impl Availability {
 
     /// Waits until [`Self::refuses`] returns `refuses`.
     pub async fn wait_for(&self, is_tls: bool, refuses: bool) {
-        drop(self.reasons.subscribe().wait_for(|it| it.apply_to(is_tls) == refuses).await);
+        drop(
+            self.reasons
+                .subscribe()
+                .wait_for(|it| it.apply_to(is_tls) == refuses)
+                .await,
+        );
     }
 
     /// Checks the tasks in `routes` whenever the gateway is stale. Never returns.
@@ -104,7 +110,11 @@ impl Availability {
     }
 
     fn set_stranded(&self, new: bool) {
-        if self.reasons.send_if_modified(|it| std::mem::replace(&mut it.is_stranded, new) != new) && new {
+        if self
+            .reasons
+            .send_if_modified(|it| std::mem::replace(&mut it.is_stranded, new) != new)
+            && new
+        {
             tracing::warn!("the gateway is stale and no task accepts its connections");
         }
     }
@@ -118,8 +128,11 @@ async fn find_working(backends: &BTreeSet<SocketAddr>, previous: Option<SocketAd
             if previous != Some(backend) {
                 sleep(HEAD_START).await;
             }
-            matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(backend)).await, Ok(Ok(_)))
-                .then_some(backend)
+            matches!(
+                timeout(CONNECT_TIMEOUT, TcpStream::connect(backend)).await,
+                Ok(Ok(_))
+            )
+            .then_some(backend)
         });
     }
     while let Some(attempt) = attempts.join_next().await {

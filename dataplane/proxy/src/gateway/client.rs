@@ -73,7 +73,12 @@ impl Launch {
     /// Describes a gateway that listens on the host's `http` and `https` ports, and connects to tasks from `netns`.
     pub fn new(control: PathBuf, [http, https]: [u16; 2], netns: PathBuf) -> Self {
         let listen = (Ipv6Addr::UNSPECIFIED, http).into();
-        Self(Location { control, listen, second_port: Some(https), netns: Some(netns) })
+        Self(Location {
+            control,
+            listen,
+            second_port: Some(https),
+            netns: Some(netns),
+        })
     }
 
     /// Describes a gateway that reaches no task, and serves only the readiness URL on the host's `port`.
@@ -121,7 +126,11 @@ impl Helper for Launch {
     }
 
     fn acknowledgement(reply: Reply) -> Option<(u64, Status)> {
-        if let Reply::Configured(version, status) = reply { Some((version, status)) } else { None }
+        if let Reply::Configured(version, status) = reply {
+            Some((version, status))
+        } else {
+            None
+        }
     }
 }
 
@@ -131,15 +140,28 @@ impl Metered for Launch {
     }
 
     fn measurements(reply: Reply) -> Option<Measurements> {
-        if let Reply::Measured(measurements) = reply { Some(measurements) } else { None }
+        if let Reply::Measured(measurements) = reply {
+            Some(measurements)
+        } else {
+            None
+        }
     }
 }
 
 /// Fetches the untrusted verdicts of `mesh.clients` from the gateway at `control`. Returns none if no gateway runs, and
 /// fails if the gateway does not respond.
 pub async fn policy_counts(control: &Path) -> Result<Vec<PolicyCount>, Error> {
-    let fetch = async { Connection::<Launch>::connect(control).await?.request(&Request::PolicyCounts).await };
-    match timeout(COUNTS_TIMEOUT, fetch).await.map_err(|_| Error::TimedOut { limit: COUNTS_TIMEOUT })? {
+    let fetch = async {
+        Connection::<Launch>::connect(control)
+            .await?
+            .request(&Request::PolicyCounts)
+            .await
+    };
+    match timeout(COUNTS_TIMEOUT, fetch)
+        .await
+        .map_err(|_| Error::TimedOut {
+            limit: COUNTS_TIMEOUT,
+        })? {
         Ok(Reply::PolicyCounts(counts)) => Ok(counts),
         Ok(_) => Err(Error::Unexpected),
         Err(Error::Connect { .. }) => Ok(Vec::new()),
@@ -149,7 +171,11 @@ pub async fn policy_counts(control: &Path) -> Result<Vec<PolicyCount>, Error> {
 
 /// Confirms to the gateway at `control` that its table is current. Fails if no gateway responds.
 pub async fn confirm(control: &Path) -> Result<(), Error> {
-    Connection::<Launch>::connect(control).await?.request(&Request::Confirm).await.map(drop)
+    Connection::<Launch>::connect(control)
+        .await?
+        .request(&Request::Confirm)
+        .await
+        .map(drop)
 }
 
 /// Applies `later` to the `complete` update.
@@ -189,16 +215,23 @@ impl Keys {
                 reply = gateway.next_reply().await?;
             }
         };
-        timeout(KEYS_TIMEOUT, receive).await.map_err(|_| Error::TimedOut { limit: KEYS_TIMEOUT })?
+        timeout(KEYS_TIMEOUT, receive)
+            .await
+            .map_err(|_| Error::TimedOut { limit: KEYS_TIMEOUT })?
     }
 
     /// Returns `table` with these certificates and secrets.
     pub fn complete(&self, table: &Table) -> Table {
-        let mut complete = Table { certificates: self.certificates.clone(), ..table.clone() };
+        let mut complete = Table {
+            certificates: self.certificates.clone(),
+            ..table.clone()
+        };
         for (name, service) in &table.services {
             let wanted = service.routing.password_secrets();
             for (key, secret) in wanted.filter_map(|key| self.secrets.get_key_value(key)) {
-                complete.services[name].secrets.insert(key.clone(), secret.clone());
+                complete.services[name]
+                    .secrets
+                    .insert(key.clone(), secret.clone());
             }
         }
         complete

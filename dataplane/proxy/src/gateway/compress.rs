@@ -27,10 +27,16 @@ static COMPRESSORS: Semaphore = Semaphore::const_new(256);
 
 /// Compresses a textual response if the client accepts gzip.
 pub async fn compress(request: &Parts, response: Response) -> Response {
-    let kind = response.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let kind = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .and_then(|it| it.to_str().ok())
+        .unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
     let is_text = (kind.starts_with("text/") && kind != "text/event-stream")
-        || (["json", "xml", "javascript", "wasm"].iter().any(|it| kind.ends_with(it))
+        || (["json", "xml", "javascript", "wasm"]
+            .iter()
+            .any(|it| kind.ends_with(it))
             && !kind.contains("grpc"));
     if !is_text
         || request.method == Method::HEAD
@@ -40,7 +46,9 @@ pub async fn compress(request: &Parts, response: Response) -> Response {
     {
         return response;
     }
-    let Ok(permit) = COMPRESSORS.try_acquire() else { return response };
+    let Ok(permit) = COMPRESSORS.try_acquire() else {
+        return response;
+    };
     let mut original = Some(response);
     let source = tower::service_fn(move |_| {
         std::future::ready(Ok::<_, Infallible>(original.take().unwrap_or_default()))

@@ -41,8 +41,11 @@ pub async fn serve(
             () = permit.idle() => return None,
         };
         let is_tls = matches!(stream, Stream::Tls(_));
-        let connection =
-            Arc::new(Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls });
+        let connection = Arc::new(Connection {
+            gateway: Arc::clone(&gateway),
+            permit: Arc::clone(&permit),
+            is_tls,
+        });
         let respond = |request| Arc::clone(&connection).respond(request);
         // The client must reconnect to find another gateway.
         let refused = || gateway.availability.wait_for(is_tls, true);
@@ -69,14 +72,24 @@ async fn open(
     {
         permit.set_peer(client.to_canonical());
     }
-    let Some(config) = tls else { return Ok(Stream::Plain(stream)) };
+    let Some(config) = tls else {
+        return Ok(Stream::Plain(stream));
+    };
     let (accepted, hello) = tls::read_hello(&mut stream).await?;
-    let name = accepted.client_hello().server_name().and_then(|name| name.parse().ok());
-    let has_fallback = routes.fallback.as_ref().is_some_and(|(_, ports)| ports.https.is_some());
+    let name = accepted
+        .client_hello()
+        .server_name()
+        .and_then(|name| name.parse().ok());
+    let has_fallback = routes
+        .fallback
+        .as_ref()
+        .is_some_and(|(_, ports)| ports.https.is_some());
     if has_fallback && !name.as_ref().is_some_and(|name| routes.has_https_route(name)) {
         return Ok(Stream::Fallback(stream, hello));
     }
-    let stream = StartHandshake::from_parts(accepted, stream).into_stream(config).await?;
+    let stream = StartHandshake::from_parts(accepted, stream)
+        .into_stream(config)
+        .await?;
     Ok(Stream::Tls(stream.into()))
 }
 
@@ -119,21 +132,32 @@ async fn pass_on(
     let (client, port) = (permit.peer(), fallback.https?);
     let mut permit = permit.request(client)?;
     permit.is_answered = true;
-    let mut record =
-        Record::new(Some(&gateway.shared.meter), service.fallback_edge(port), Client::Outside(client), None);
+    let mut record = Record::new(
+        Some(&gateway.shared.meter),
+        service.fallback_edge(port),
+        Client::Outside(client),
+        None,
+    );
     if !service.admit(client, port) {
         record.conclude(|counts| counts.denied += 1);
         return None;
     }
     let recheck = || service.recheck(client, port, None);
-    let target = Target { recheck: Some(&recheck), ..Target::new(permit.connection.caller(), client, port) };
+    let target = Target {
+        recheck: Some(&recheck),
+        ..Target::new(permit.connection.caller(), client, port)
+    };
     let (mut backend, task) = forward::connect(&service.balancer, target, &mut record).await?;
     if fallback.proxy_protocol {
-        let (source, mut own) =
-            (SocketAddr::new(client, stream.peer_addr().ok()?.port()), stream.local_addr().ok()?);
+        let (source, mut own) = (
+            SocketAddr::new(client, stream.peer_addr().ok()?.port()),
+            stream.local_addr().ok()?,
+        );
         // Both addresses must have the same family.
         own.set_ip(
-            Some(own.ip().to_canonical()).filter(|it| it.is_ipv4() == client.is_ipv4()).unwrap_or(client),
+            Some(own.ip().to_canonical())
+                .filter(|it| it.is_ipv4() == client.is_ipv4())
+                .unwrap_or(client),
         );
         start.splice(..0, v1::Addresses::from((source, own)).to_string().into_bytes());
     }

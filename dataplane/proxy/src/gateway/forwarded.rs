@@ -37,7 +37,8 @@ const OVERRIDES: [&str; 7] = [
 
 /// Returns whether servers expect the header `name` only from a proxy.
 fn is_forwarding(name: &str) -> bool {
-    name.get(..12).is_some_and(|start| is_alias(start, "x-forwarded-"))
+    name.get(..12)
+        .is_some_and(|start| is_alias(start, "x-forwarded-"))
         || PROXY_HEADERS.iter().any(|it| is_alias(name, it))
 }
 
@@ -65,8 +66,15 @@ impl Settings {
 impl Origin {
     pub fn of(headers: &HeaderMap, peer: IpAddr, is_tls: bool, settings: &Settings) -> Self {
         if settings.proxy_protocol || !settings.trusts(peer) {
-            let shares_connection = headers.keys().any(|name| name == VIA || is_forwarding(name.as_str()));
-            return Self { client: peer, is_secure: is_tls, is_proxied: false, shares_connection };
+            let shares_connection = headers
+                .keys()
+                .any(|name| name == VIA || is_forwarding(name.as_str()));
+            return Self {
+                client: peer,
+                is_secure: is_tls,
+                is_proxied: false,
+                shares_connection,
+            };
         }
         let (mut client, mut hops) = (peer, list(headers, FOR).map(String::from_utf8_lossy));
         while settings.trusts(client)
@@ -75,13 +83,23 @@ impl Origin {
             let address = hop.parse().or_else(|_| hop.parse().map(|it: SocketAddr| it.ip()));
             client = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_canonical();
         }
-        let is_secure = list(headers, PROTO).next_back().map_or(is_tls, |it| matches!(it, b"https" | b"wss"));
-        Self { client, is_secure, is_proxied: true, shares_connection: true }
+        let is_secure = list(headers, PROTO)
+            .next_back()
+            .map_or(is_tls, |it| matches!(it, b"https" | b"wss"));
+        Self {
+            client,
+            is_secure,
+            is_proxied: true,
+            shares_connection: true,
+        }
     }
 
     /// Returns this origin as if the client had connected directly. A CDN passes on the headers that it does not set.
     pub fn without_proxy(self) -> Self {
-        Self { is_proxied: false, ..self }
+        Self {
+            is_proxied: false,
+            ..self
+        }
     }
 
     pub fn scheme(self) -> &'static str {
@@ -101,11 +119,16 @@ impl Origin {
             headers.insert(const { HeaderName::from_static("x-real-ip") }, client);
         }
         headers.insert(PROTO, HeaderValue::from_static(self.scheme()));
-        let port =
-            host(headers).and_then(|it| it.port_u16()).unwrap_or(if self.is_secure { 443 } else { 80 });
-        headers.entry(const { HeaderName::from_static("x-forwarded-port") }).or_insert(port.into());
+        let port = host(headers)
+            .and_then(|it| it.port_u16())
+            .unwrap_or(if self.is_secure { 443 } else { 80 });
+        headers
+            .entry(const { HeaderName::from_static("x-forwarded-port") })
+            .or_insert(port.into());
         if let Some(host) = headers.get(HOST).cloned() {
-            headers.entry(const { HeaderName::from_static("x-forwarded-host") }).or_insert(host);
+            headers
+                .entry(const { HeaderName::from_static("x-forwarded-host") })
+                .or_insert(host);
         }
         has_forged
     }
@@ -113,14 +136,23 @@ impl Origin {
 
 /// Returns whether two header names can become the same variable in CGI, PHP or WSGI (RFC 3875, section 4.1.18).
 pub fn is_alias(name: &str, other: &str) -> bool {
-    let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' };
+    let fold = |byte: u8| {
+        if byte.is_ascii_alphanumeric() {
+            byte.to_ascii_lowercase()
+        } else {
+            b'-'
+        }
+    };
     name.len() == other.len() && name.bytes().map(fold).eq(other.bytes().map(fold))
 }
 
 /// Replaces each header and its aliases. An empty value only removes the header. Returns whether any was present.
 pub fn set_all(headers: &mut HeaderMap, changes: &[(HeaderName, HeaderValue)]) -> bool {
-    let was_present =
-        remove_if(headers, |name| changes.iter().any(|(changed, _)| is_alias(name, changed.as_str())));
+    let was_present = remove_if(headers, |name| {
+        changes
+            .iter()
+            .any(|(changed, _)| is_alias(name, changed.as_str()))
+    });
     headers.extend(changes.iter().filter(|(_, value)| !value.is_empty()).cloned());
     was_present
 }

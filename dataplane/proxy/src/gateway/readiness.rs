@@ -1,15 +1,14 @@
 //! The readiness URL, which load balancers check. The agent decides its state (`network/readiness.rs` in `mesh_agent`).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, HeaderValue};
 use mesh_route::READINESS_NOTICE;
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::lock;
 use crate::serve::response::{self, Response};
 
 /// The reason why a node should get no new connections. The message is public.
@@ -50,16 +49,20 @@ impl Checks {
     pub fn respond(&self, unready: Option<Unready>) -> Response {
         let mut response =
             response::text(unready.map_or_else(|| "ready\n".to_owned(), |it| format!("{it}\n")));
-        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+            .headers_mut()
+            .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         match unready {
             Some(_) => *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE,
-            None => *lock(&self.0) = Some(Instant::now()),
+            None => *self.0.lock() = Some(Instant::now()),
         }
         response
     }
 
     /// Returns the time for which a load balancer may still consider the node ready.
     pub fn notice(&self) -> Duration {
-        lock(&self.0).map_or(Duration::ZERO, |at| READINESS_NOTICE.saturating_sub(at.elapsed()))
+        self.0
+            .lock()
+            .map_or(Duration::ZERO, |at| READINESS_NOTICE.saturating_sub(at.elapsed()))
     }
 }

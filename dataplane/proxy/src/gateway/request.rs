@@ -76,9 +76,15 @@ impl<'a> Router<'a> {
         if self.exchange.head.uri.path() == READINESS_PATH {
             let gateway = &self.connection.gateway;
             let stale = gateway.availability.is_stranded().then_some(Unready::Stale);
-            return Ok(gateway.checks.respond(gateway.routes.load().settings.unready.or(stale)));
+            return Ok(gateway
+                .checks
+                .respond(gateway.routes.load().settings.unready.or(stale)));
         }
-        let host = take_authority(&mut self.exchange.head).ok_or(Refusal::Host)?.host().parse::<Host>().ok();
+        let host = take_authority(&mut self.exchange.head)
+            .ok_or(Refusal::Host)?
+            .host()
+            .parse::<Host>()
+            .ok();
         headers::prepare_request(&mut self.exchange.head, &self.exchange.upload);
         self.has_replaced |= self.origin.describe(&mut self.exchange.head.headers);
 
@@ -93,18 +99,30 @@ impl<'a> Router<'a> {
             drop(routes);
             // A browser reuses a connection for all hosts in its certificate (RFC 9113, section 9.1.1).
             if self.connection.is_tls && (is_named || fallback.https.is_some()) {
-                return Err(if fallback.https.is_some() { Refusal::Misdirected } else { Refusal::NoRoute });
+                return Err(if fallback.https.is_some() {
+                    Refusal::Misdirected
+                } else {
+                    Refusal::NoRoute
+                });
             }
-            return self.serve_fallback(&service, fallback.http.ok_or(Refusal::NoRoute)?).await;
+            return self
+                .serve_fallback(&service, fallback.http.ok_or(Refusal::NoRoute)?)
+                .await;
         };
         let path: RequestPath = self.exchange.head.uri.path().parse()?;
         let entry = routes.select(&host, &path)?.ok_or(Refusal::NoRoute)?;
         drop(routes);
 
-        self.start_record(Arc::clone(&entry.edge), entry.route.options.access_log.then_some(&host));
+        self.start_record(
+            Arc::clone(&entry.edge),
+            entry.route.options.access_log.then_some(&host),
+        );
         // The client can have its tag from another route, so this does not depend on the options.
         let has_compressed_copy = unmark_tags(&mut self.exchange.head.headers);
-        let mut response = self.serve(&entry, &host, &path).await.unwrap_or_else(Response::from);
+        let mut response = self
+            .serve(&entry, &host, &path)
+            .await
+            .unwrap_or_else(Response::from);
         forwarded::set_all(response.headers_mut(), &entry.parsed.response_headers);
         self.renew_session(response.headers_mut());
         if has_compressed_copy && response.status() == StatusCode::NOT_MODIFIED {
@@ -112,7 +130,9 @@ impl<'a> Router<'a> {
         }
         if !self.origin.is_secure {
             // RFC 6797, section 7.2
-            response.headers_mut().remove(hyper::header::STRICT_TRANSPORT_SECURITY);
+            response
+                .headers_mut()
+                .remove(hyper::header::STRICT_TRANSPORT_SECURITY);
         }
         if entry.route.options.compress {
             response = Box::pin(compress(&self.exchange.head, response)).await;
@@ -123,8 +143,10 @@ impl<'a> Router<'a> {
     /// Starts counting the request. With `logged_host`, the request is also logged, without its query.
     fn start_record(&mut self, edge: Arc<Edge>, logged_host: Option<&Host>) {
         let (client, method) = (self.origin.client, self.exchange.head.method.as_str());
-        let (meter, request) =
-            (&self.connection.gateway.shared.meter, (&self.exchange.head, &self.exchange.upload));
+        let (meter, request) = (
+            &self.connection.gateway.shared.meter,
+            (&self.exchange.head, &self.exchange.upload),
+        );
         let mut record = Record::new(Some(meter), edge, Client::Outside(client), Some(request));
         record.log = logged_host.map(|host| {
             let path: String = self.exchange.head.uri.path().chars().take(1024).collect();
@@ -152,11 +174,23 @@ impl<'a> Router<'a> {
         }
         self.remove_identity(service);
         let recheck = || service.recheck(client, port, None);
-        self.forward(service, Target { recheck: Some(&recheck), ..self.target(port) }).await
+        self.forward(
+            service,
+            Target {
+                recheck: Some(&recheck),
+                ..self.target(port)
+            },
+        )
+        .await
     }
 
     async fn serve(&mut self, entry: &Entry, host: &Host, path: &RequestPath) -> Result<Response, Refusal> {
-        let Entry { service, route, parsed, .. } = entry;
+        let Entry {
+            service,
+            route,
+            parsed,
+            ..
+        } = entry;
         let (options, client) = (&route.options, self.origin.client);
         if route.disabled.is_some() {
             return Err(Refusal::Disabled);
@@ -177,24 +211,40 @@ impl<'a> Router<'a> {
             let check = Box::pin(check)
                 .await
                 .inspect_err(|_| self.connection.gateway.shared.clients.record_limit(client));
-            check.map_err(|_| Refusal::Limited)?.then_some(()).ok_or(Refusal::Unauthorized)?;
+            check
+                .map_err(|_| Refusal::Limited)?
+                .then_some(())
+                .ok_or(Refusal::Unauthorized)?;
         }
         if let Some(check) = &options.forward_auth
             && let Some(denial) = Box::pin(self.authenticate(check, host, &entry.edge)).await?
         {
             return Ok(denial);
         }
-        self.exchange.upload.limit(options.body_limit.unwrap_or(u64::MAX)).map_err(forward::Error::from)?;
+        self.exchange
+            .upload
+            .limit(options.body_limit.unwrap_or(u64::MAX))
+            .map_err(forward::Error::from)?;
         if options.strip_prefix && !route.path.as_str().is_empty() {
             self.set_path(route.path.strip(path.as_str()).ok_or(AmbiguousPath)?)?;
-            self.exchange.head.headers.insert(forwarded::PREFIX, value(route.path.as_str())?);
+            self.exchange
+                .head
+                .headers
+                .insert(forwarded::PREFIX, value(route.path.as_str())?);
         }
-        let sticky = options.sticky_cookie.as_ref().and_then(|name| self.sticky_task(name));
+        let sticky = options
+            .sticky_cookie
+            .as_ref()
+            .and_then(|name| self.sticky_task(name));
         self.has_replaced |= forwarded::set_all(&mut self.exchange.head.headers, &parsed.request_headers);
 
         let recheck = || service.recheck(client, route.port, Some((route, host, path)));
-        let target =
-            Target { protocol: options.backend, sticky, recheck: Some(&recheck), ..self.target(route.port) };
+        let target = Target {
+            protocol: options.backend,
+            sticky,
+            recheck: Some(&recheck),
+            ..self.target(route.port)
+        };
         let mut response = self.forward(service, target).await?;
         let task = self.exchange.task().filter(|id| sticky != Some(*id));
         if let Some((name, id)) = options.sticky_cookie.as_ref().zip(task) {
@@ -213,11 +263,19 @@ impl<'a> Router<'a> {
             // If a router translates the HTTP port, assume that it also translates port 443.
             let settings = &self.connection.gateway.routes.load().settings;
             let is_direct = port().unwrap_or(80) == settings.http_port;
-            ("https", host, Some(settings.https_port).filter(|port| is_direct && *port != 443))
+            (
+                "https",
+                host,
+                Some(settings.https_port).filter(|port| is_direct && *port != 443),
+            )
         } else {
             (self.origin.scheme(), route.options.redirect.as_ref()?, port())
         };
-        Some(format!("{scheme}://{}{}", authority(host, port), self.exchange.head.uri))
+        Some(format!(
+            "{scheme}://{}{}",
+            authority(host, port),
+            self.exchange.head.uri
+        ))
     }
 
     fn set_path(&mut self, path: &str) -> Result<(), AmbiguousPath> {
@@ -241,7 +299,9 @@ impl<'a> Router<'a> {
 
     fn sticky_task(&self, name: &str) -> Option<u64> {
         let cookies = String::from_utf8_lossy(self.exchange.head.headers.get(COOKIE)?.as_bytes());
-        let id = cookies.split(';').find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))?;
+        let id = cookies
+            .split(';')
+            .find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))?;
         u64::from_str_radix(id, 16).ok()
     }
 
@@ -252,36 +312,73 @@ impl<'a> Router<'a> {
         host: &Host,
         edge: &Arc<Edge>,
     ) -> Result<Option<Response>, Refusal> {
-        let (balancer, protocol) =
-            self.connection.gateway.routes.load().authenticator(check).ok_or(Refusal::Disabled)?;
-        let (mut head, ()) = Request::get(&check.path).body(()).map_err(|_| Refusal::Disabled)?.into_parts();
+        let (balancer, protocol) = self
+            .connection
+            .gateway
+            .routes
+            .load()
+            .authenticator(check)
+            .ok_or(Refusal::Disabled)?;
+        let (mut head, ()) = Request::get(&check.path)
+            .body(())
+            .map_err(|_| Refusal::Disabled)?
+            .into_parts();
         head.headers = self.exchange.head.headers.clone();
         headers::remove_hop_by_hop(&mut head.headers, false);
-        headers::remove_if(&mut head.headers, |name| name.starts_with("content-") || name.starts_with("if-"));
+        headers::remove_if(&mut head.headers, |name| {
+            name.starts_with("content-") || name.starts_with("if-")
+        });
         // The service's rules may not recognise another spelling of the host.
-        let port =
-            headers::host(&head.headers).and_then(|it| it.port_u16()).filter(|it| ![80, 443].contains(it));
+        let port = headers::host(&head.headers)
+            .and_then(|it| it.port_u16())
+            .filter(|it| ![80, 443].contains(it));
         head.headers.insert(HOST, value(&authority(host, port))?);
         self.origin.without_proxy().describe(&mut head.headers);
-        head.headers.insert("x-forwarded-method", value(self.exchange.head.method.as_str())?);
-        head.headers.insert("x-forwarded-uri", value(&self.exchange.head.uri.to_string())?);
-        head.headers.insert(HOST, value(&format!("{}:{}", check.service, check.port))?);
+        head.headers
+            .insert("x-forwarded-method", value(self.exchange.head.method.as_str())?);
+        head.headers
+            .insert("x-forwarded-uri", value(&self.exchange.head.uri.to_string())?);
+        head.headers
+            .insert(HOST, value(&format!("{}:{}", check.service, check.port))?);
 
-        let (target, empty) = (Target { protocol, ..self.target(check.port) }, Upload::default());
-        let mut uncounted =
-            Record::new(None, Arc::clone(edge), Client::Outside(target.client), Some((&head, &empty)));
-        let verdict =
-            timeout(AUTH_TIMEOUT, forward::send(&balancer, target, &mut head, &empty, &mut uncounted)).await;
-        let Ok(Ok((verdict, lease))) = verdict else { return Err(Refusal::Authenticator) };
+        let (target, empty) = (
+            Target {
+                protocol,
+                ..self.target(check.port)
+            },
+            Upload::default(),
+        );
+        let mut uncounted = Record::new(
+            None,
+            Arc::clone(edge),
+            Client::Outside(target.client),
+            Some((&head, &empty)),
+        );
+        let verdict = timeout(
+            AUTH_TIMEOUT,
+            forward::send(&balancer, target, &mut head, &empty, &mut uncounted),
+        )
+        .await;
+        let Ok(Ok((verdict, lease))) = verdict else {
+            return Err(Refusal::Authenticator);
+        };
         if !verdict.status().is_success() {
             return Ok(Some(self.exchange.relay(verdict, lease)));
         }
-        self.cookies.extend(verdict.headers().get_all(SET_COOKIE).iter().cloned());
-        for name in check.headers.iter().filter_map(|name| name.parse::<HeaderName>().ok()) {
-            self.exchange
-                .head
-                .headers
-                .extend(verdict.headers().get_all(&name).iter().map(|it| (name.clone(), it.clone())));
+        self.cookies
+            .extend(verdict.headers().get_all(SET_COOKIE).iter().cloned());
+        for name in check
+            .headers
+            .iter()
+            .filter_map(|name| name.parse::<HeaderName>().ok())
+        {
+            self.exchange.head.headers.extend(
+                verdict
+                    .headers()
+                    .get_all(&name)
+                    .iter()
+                    .map(|it| (name.clone(), it.clone())),
+            );
         }
         Ok(None)
     }
@@ -307,16 +404,29 @@ impl<'a> Router<'a> {
             self.exchange.head.extensions.clear();
         }
         let isolates_body = service.is_restricted || self.origin.shares_connection;
-        self.exchange.forward(&service.balancer, Target { isolates_body, ..target }).await
+        self.exchange
+            .forward(
+                &service.balancer,
+                Target {
+                    isolates_body,
+                    ..target
+                },
+            )
+            .await
     }
 }
 
 /// Moves the request's authority to `Host`, and returns it. Returns `None` if it is missing, invalid or ambiguous.
 fn take_authority(head: &mut Parts) -> Option<Authority> {
-    let authority = head.uri.authority().cloned().or_else(|| headers::host(&head.headers))?;
+    let authority = head
+        .uri
+        .authority()
+        .cloned()
+        .or_else(|| headers::host(&head.headers))?;
     let mut values = head.headers.get_all(HOST).iter();
-    let agrees =
-        values.next().is_none_or(|it| it.as_bytes().eq_ignore_ascii_case(authority.as_str().as_bytes()));
+    let agrees = values
+        .next()
+        .is_none_or(|it| it.as_bytes().eq_ignore_ascii_case(authority.as_str().as_bytes()));
     let port = authority.as_str().strip_prefix(authority.host())?;
     let is_port =
         port.is_empty() || (authority.port().is_some() && port.bytes().skip(1).all(|it| it.is_ascii_digit()));

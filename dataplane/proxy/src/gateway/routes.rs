@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use arc_swap::ArcSwap;
@@ -14,6 +14,7 @@ use mesh_route::{
     AmbiguousPath, BackendProtocol, Fallback, ForwardAuth, Host, RequestPath, Route, Scheme, Validity,
     policy_verdict,
 };
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -21,7 +22,6 @@ use rustls::sign::CertifiedKey;
 use super::auth::Passwords;
 use super::protocol::{self, Certificate, Settings, Status, Update};
 use crate::forward::{Balancer, Error};
-use crate::lock;
 use crate::report::{Edge, Source};
 use crate::table::remove_unlisted;
 
@@ -62,7 +62,12 @@ pub struct Service {
 
 impl Service {
     pub fn edge(&self, route: String, port: u16) -> Arc<Edge> {
-        Edge { source: Source::Route(route), service: self.name.clone(), port }.into()
+        Edge {
+            source: Source::Route(route),
+            service: self.name.clone(),
+            port,
+        }
+        .into()
     }
 
     pub fn fallback_edge(&self, port: u16) -> Arc<Edge> {
@@ -71,10 +76,12 @@ impl Service {
 
     /// Returns whether `mesh.clients` lets `client` reach `port`, and counts the verdict.
     pub fn admit(&self, client: IpAddr, port: u16) -> bool {
-        let Some(list) = &self.source.clients else { return true };
+        let Some(list) = &self.source.clients else {
+            return true;
+        };
         let verdict = policy_verdict(list, client, port);
         let is_admitted = verdict != Verdict::Denied;
-        *lock(&self.verdicts).entry(verdict).or_default() += 1;
+        *self.verdicts.lock().entry(verdict).or_default() += 1;
         is_admitted
     }
 
@@ -98,13 +105,19 @@ impl Service {
                 .iter()
                 .filter(|it| it.host == *host || Some(&it.host) == wildcard.as_ref());
             let selected = mesh_route::select(candidates, path, |route| (self.name.as_str(), route));
-            let new =
-                selected.ok().flatten().filter(|it| it.disabled.is_none()).ok_or(Error::RouteChanged)?;
+            let new = selected
+                .ok()
+                .flatten()
+                .filter(|it| it.disabled.is_none())
+                .ok_or(Error::RouteChanged)?;
             if !new.admits(client) {
                 return Err(Error::Denied);
             }
             let has_other_users = new.options.basic_auth.as_ref().is_some_and(|name| {
-                old.options.basic_auth.as_ref().and_then(|it| self.source.secrets.get(it))
+                old.options
+                    .basic_auth
+                    .as_ref()
+                    .and_then(|it| self.source.secrets.get(it))
                     != latest.secrets.get(name)
                     || old.options.basic_auth.is_none()
             });
@@ -115,13 +128,15 @@ impl Service {
             }
             port = new.port;
         }
-        let is_denied =
-            latest.clients.as_ref().is_some_and(|it| policy_verdict(it, client, port) == Verdict::Denied);
+        let is_denied = latest
+            .clients
+            .as_ref()
+            .is_some_and(|it| policy_verdict(it, client, port) == Verdict::Denied);
         if is_denied { Err(Error::Denied) } else { Ok(()) }
     }
 
     pub fn policy_counts(&self) -> impl Iterator<Item = PolicyCount> {
-        let verdicts = lock(&self.verdicts).clone().into_iter();
+        let verdicts = self.verdicts.lock().clone().into_iter();
         verdicts.map(|(verdict, count)| PolicyCount {
             service: self.name.clone(),
             label: Label::Clients,
@@ -150,21 +165,42 @@ impl Parsed {
     /// Fails with the reason for disabling the route.
     fn new(route: &Route, service: &protocol::Service) -> Result<Self, String> {
         let header = |(name, value): &(String, String)| {
-            name.parse().ok().zip(value.parse().ok()).ok_or_else(|| format!("the header {name:?} is invalid"))
+            name.parse()
+                .ok()
+                .zip(value.parse().ok())
+                .ok_or_else(|| format!("the header {name:?} is invalid"))
         };
         let passwords = |name: &String| {
-            let secret =
-                service.secrets.get(name).ok_or_else(|| format!("secret {name} is not available"))?;
-            secret.0.parse().map(Passwords::new).map_err(|error| format!("secret {name}: {error}"))
+            let secret = service
+                .secrets
+                .get(name)
+                .ok_or_else(|| format!("secret {name} is not available"))?;
+            secret
+                .0
+                .parse()
+                .map(Passwords::new)
+                .map_err(|error| format!("secret {name}: {error}"))
         };
         let options = &route.options;
-        if options.forward_auth.as_ref().is_some_and(|it| it.path.parse::<PathAndQuery>().is_err()) {
+        if options
+            .forward_auth
+            .as_ref()
+            .is_some_and(|it| it.path.parse::<PathAndQuery>().is_err())
+        {
             return Err("the path of the authentication service is invalid".to_owned());
         }
         Ok(Self {
             passwords: options.basic_auth.as_ref().map(passwords).transpose()?,
-            request_headers: options.request_headers.iter().map(header).collect::<Result<_, _>>()?,
-            response_headers: options.response_headers.iter().map(header).collect::<Result<_, _>>()?,
+            request_headers: options
+                .request_headers
+                .iter()
+                .map(header)
+                .collect::<Result<_, _>>()?,
+            response_headers: options
+                .response_headers
+                .iter()
+                .map(header)
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -172,7 +208,10 @@ impl Parsed {
 impl Routes {
     /// Returns a copy with `update` applied. The balancers are shared with the copy, so they change at once.
     pub fn updated(&self, mut update: Update) -> Self {
-        let mut new = Self { settings: update.settings, ..self.clone() };
+        let mut new = Self {
+            settings: update.settings,
+            ..self.clone()
+        };
         if update.is_complete {
             remove_unlisted(&mut update.services, self.services.keys());
             remove_unlisted(
@@ -196,13 +235,20 @@ impl Routes {
 
     fn set_service(&mut self, name: String, mut source: protocol::Service) {
         let old = self.services.get(&name).cloned();
-        let balancer = old.as_ref().map(|old| Arc::clone(&old.balancer)).unwrap_or_default();
+        let balancer = old
+            .as_ref()
+            .map(|old| Arc::clone(&old.balancer))
+            .unwrap_or_default();
         let upstream = std::mem::take(&mut source.upstream);
         if old.as_ref().is_some_and(|old| *old.source == source) {
             return balancer.update(upstream);
         }
-        let (source, latest) =
-            (Arc::new(source), old.as_ref().map(|old| Arc::clone(&old.latest)).unwrap_or_default());
+        let (source, latest) = (
+            Arc::new(source),
+            old.as_ref()
+                .map(|old| Arc::clone(&old.latest))
+                .unwrap_or_default(),
+        );
         // The rules change first, because new tasks release the waiting requests.
         latest.store(Arc::clone(&source));
         if let Some(old) = old {
@@ -212,9 +258,18 @@ impl Routes {
             return balancer.retire();
         }
         balancer.update(upstream);
-        let checks = source.routing.routes.iter().filter_map(|route| route.options.forward_auth.as_ref());
+        let checks = source
+            .routing
+            .routes
+            .iter()
+            .filter_map(|route| route.options.forward_auth.as_ref());
         let mut identity_headers: Vec<_> = checks
-            .flat_map(|it| it.headers.iter().cloned().chain(IDENTITY_HEADERS.map(String::from)))
+            .flat_map(|it| {
+                it.headers
+                    .iter()
+                    .cloned()
+                    .chain(IDENTITY_HEADERS.map(String::from))
+            })
             .collect();
         identity_headers.sort();
         identity_headers.dedup();
@@ -240,7 +295,15 @@ impl Routes {
             });
             let edge = service.edge(route.to_string(), route.port);
             let entries = self.hosts.entry(route.host.clone()).or_default();
-            entries.push(Entry { service: Arc::clone(&service), route, edge, parsed }.into());
+            entries.push(
+                Entry {
+                    service: Arc::clone(&service),
+                    route,
+                    edge,
+                    parsed,
+                }
+                .into(),
+            );
         }
         if let Some(fallback) = service.source.routing.fallback {
             self.fallback = Some((Arc::clone(&service), fallback));
@@ -269,8 +332,10 @@ impl Routes {
             entry.route.disabled.clone().or(unreachable).map(|reason| (entry.route.to_string(), reason))
         });
         // A new host lacks its certificate only for one commit, but a rebooted node lacks all until a manager responds.
-        let missing =
-            self.hosts.keys().filter(|host| self.certificates.is_empty() && self.has_https_route(host));
+        let missing = self
+            .hosts
+            .keys()
+            .filter(|host| self.certificates.is_empty() && self.has_https_route(host));
         let missing =
             missing.map(|host| (host.clone(), "no manager has sent the certificate yet".to_owned()));
         Status {
@@ -286,7 +351,11 @@ impl Routes {
         // An enabled route serves plain HTTP, or redirects to HTTPS.
         let serves_http = http.is_some()
             || !self.settings.challenges.is_empty()
-            || self.hosts.values().flatten().any(|entry| entry.route.disabled.is_none());
+            || self
+                .hosts
+                .values()
+                .flatten()
+                .any(|entry| entry.route.disabled.is_none());
         [serves_http, https.is_some()].map(|serves| self.settings.awaits_keys && !serves)
     }
 
@@ -312,7 +381,11 @@ impl Routes {
     pub fn authenticator(&self, check: &ForwardAuth) -> Option<(Arc<Balancer>, BackendProtocol)> {
         let service = self.services.get(&check.service)?;
         let routing = &service.source.routing;
-        let protocol = routing.routes.iter().find(|it| it.port == check.port).map(|it| it.options.backend);
+        let protocol = routing
+            .routes
+            .iter()
+            .find(|it| it.port == check.port)
+            .map(|it| it.options.backend);
         routing
             .ports()
             .any(|port| port == check.port)
@@ -320,10 +393,13 @@ impl Routes {
     }
 
     fn entries(&self, host: &Host) -> impl Iterator<Item = &Arc<Entry>> + Clone {
-        [self.hosts.get(host), host.wildcard().and_then(|it| self.hosts.get(&it))]
-            .into_iter()
-            .flatten()
-            .flatten()
+        [
+            self.hosts.get(host),
+            host.wildcard().and_then(|it| self.hosts.get(&it)),
+        ]
+        .into_iter()
+        .flatten()
+        .flatten()
     }
 
     pub fn has_route(&self, host: &Host) -> bool {
@@ -335,12 +411,19 @@ impl Routes {
     }
 
     pub fn select(&self, host: &Host, path: &RequestPath) -> Result<Option<Arc<Entry>>, AmbiguousPath> {
-        Ok(mesh_route::select(self.entries(host), path, |entry| (&entry.service.name, &entry.route))?
-            .cloned())
+        Ok(mesh_route::select(self.entries(host), path, |entry| {
+            (&entry.service.name, &entry.route)
+        })?
+        .cloned())
     }
 
     pub fn certificate(&self, host: &Host) -> Option<Arc<CertifiedKey>> {
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().try_into().unwrap_or(u64::MAX);
+        let now = UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_nanos()
+            .try_into()
+            .unwrap_or(u64::MAX);
         let own = self.certificates.get(host);
         let wildcard = host.wildcard().and_then(|it| self.certificates.get(&it));
         let wildcard = wildcard.filter(|it| it.validity.replaces(own.map(|own| own.validity), now));
@@ -355,6 +438,9 @@ fn parse_certificate(Certificate { chain, key, validity }: &Certificate) -> Resu
     let key =
         PrivateKeyDer::from_pem_slice(key.0.as_bytes()).map_err(|_| "the private key is not valid PEM")?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
-        .map(|key| Served { key: key.into(), validity: *validity })
+        .map(|key| Served {
+            key: key.into(),
+            validity: *validity,
+        })
         .map_err(|error| error.to_string())
 }

@@ -30,7 +30,10 @@ const REASON_MAX: usize = 512;
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let listen = |location: &Location| {
         let bound = sockets::bind(location)?;
-        bound.iter().try_for_each(serve::listen).map_err(Error::io("listen on the gateway's ports"))?;
+        bound
+            .iter()
+            .try_for_each(serve::listen)
+            .map_err(Error::io("listen on the gateway's ports"))?;
         Ok(bound.map(Into::into))
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
@@ -65,11 +68,21 @@ impl Service for Server {
     type Session = Subscription;
 
     fn start([http, https]: Descriptors, gateway: Arc<Gateway>, drain: &Drain) -> io::Result<Self> {
-        let listeners = (TcpListener::from_std(http.into())?, TcpListener::from_std(https.into())?);
+        let listeners = (
+            TcpListener::from_std(http.into())?,
+            TcpListener::from_std(https.into())?,
+        );
         let table = Table::default().update(None).into();
-        let server = Self { gateway, table, configured: Arc::default() };
-        let (gateway, configured, pending) =
-            (Arc::clone(&server.gateway), Arc::clone(&server.configured), drain.clone());
+        let server = Self {
+            gateway,
+            table,
+            configured: Arc::default(),
+        };
+        let (gateway, configured, pending) = (
+            Arc::clone(&server.gateway),
+            Arc::clone(&server.configured),
+            drain.clone(),
+        );
         drain.spawn("gateway listeners", async move {
             // Connections wait in the backlog until the first table arrives. Without routes, they would fail.
             if pending.until_stopped(configured.notified()).await.is_some() {
@@ -92,11 +105,19 @@ impl Service for Server {
             Request::Configure(version, update) => {
                 let mut table = self.table.lock().await;
                 merge(&mut table, update.clone());
-                let Status { routes, certificates, notice } = self.gateway.configure(update);
+                let Status {
+                    routes,
+                    certificates,
+                    notice,
+                } = self.gateway.configure(update);
                 self.configured.notify_one();
                 vec![Reply::Configured(
                     version,
-                    Status { routes: bounded(routes), certificates: bounded(certificates), notice },
+                    Status {
+                        routes: bounded(routes),
+                        certificates: bounded(certificates),
+                        notice,
+                    },
                 )]
             }
             Request::Measure(query) => vec![Reply::Measured(self.gateway.measure(query, session))],
@@ -106,12 +127,22 @@ impl Service for Server {
                 vec![Reply::End]
             }
             Request::Keys => {
-                let Update { services, certificates, .. } = self.table.lock().await.clone();
-                let secrets: BTreeMap<_, _> =
-                    services.into_values().flatten().flat_map(|it| it.secrets).collect();
-                let secrets = secrets.into_iter().map(|(name, secret)| Reply::Secret(name, secret));
-                let certificates =
-                    certificates.into_iter().filter_map(|(host, it)| Some(Reply::Certificate(host, it?)));
+                let Update {
+                    services,
+                    certificates,
+                    ..
+                } = self.table.lock().await.clone();
+                let secrets: BTreeMap<_, _> = services
+                    .into_values()
+                    .flatten()
+                    .flat_map(|it| it.secrets)
+                    .collect();
+                let secrets = secrets
+                    .into_iter()
+                    .map(|(name, secret)| Reply::Secret(name, secret));
+                let certificates = certificates
+                    .into_iter()
+                    .filter_map(|(host, it)| Some(Reply::Certificate(host, it?)));
                 secrets.chain(certificates).chain([Reply::End]).collect()
             }
         };
@@ -128,5 +159,9 @@ impl Service for Server {
 
 fn bounded<K: Ord>(reasons: BTreeMap<K, String>) -> BTreeMap<K, String> {
     let shorten = |reason: String| reason[..reason.floor_char_boundary(REASON_MAX)].to_owned();
-    reasons.into_iter().take(ENTRIES_MAX).map(|(key, reason)| (key, shorten(reason))).collect()
+    reasons
+        .into_iter()
+        .take(ENTRIES_MAX)
+        .map(|(key, reason)| (key, shorten(reason)))
+        .collect()
 }

@@ -18,23 +18,32 @@ pub(super) fn bind(location: &Location) -> Result<[Socket; 2], Error> {
             )),
             _ => error,
         };
-        bind_port(port).map_err(explain).map_err(Error::io(format!("listen on port {port}/tcp")))
+        bind_port(port)
+            .map_err(explain)
+            .map_err(Error::io(format!("listen on port {port}/tcp")))
     };
     let Some(https) = location.second_port else {
         let socket = open(location.listen.port(), "--readiness-port")?;
-        return Ok([socket.try_clone().map_err(Error::io("duplicate the listener"))?, socket]);
+        return Ok([
+            socket.try_clone().map_err(Error::io("duplicate the listener"))?,
+            socket,
+        ]);
     };
     Ok([
-        open(location.listen.port(), "--gateway-http-port or --gateway-constraint")?,
+        open(
+            location.listen.port(),
+            "--gateway-http-port or --gateway-constraint",
+        )?,
         open(https, "--gateway-https-port or --gateway-constraint")?,
     ])
 }
 
 fn bind_port(port: u16) -> io::Result<Socket> {
     let (socket, address): (_, SocketAddr) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
-        Err(error) if error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) => {
-            (Socket::new(Domain::IPV4, Type::STREAM, None)?, (Ipv4Addr::UNSPECIFIED, port).into())
-        }
+        Err(error) if error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) => (
+            Socket::new(Domain::IPV4, Type::STREAM, None)?,
+            (Ipv4Addr::UNSPECIFIED, port).into(),
+        ),
         socket => (socket?, (Ipv6Addr::UNSPECIFIED, port).into()),
     };
     if address.is_ipv6() {
@@ -51,7 +60,11 @@ pub(super) fn refuse(listener: &TcpListener) -> io::Result<()> {
     let socket = SockRef::from(listener);
     socket.set_reuse_address(false)?;
     // A predecessor may have handed over a socket that already refuses connections.
-    if socket.is_listener()? { socket.shutdown(Shutdown::Read) } else { Ok(()) }
+    if socket.is_listener()? {
+        socket.shutdown(Shutdown::Read)
+    } else {
+        Ok(())
+    }
 }
 
 /// Reverts [`refuse`]. Has no effect on a socket that is listening.

@@ -16,10 +16,15 @@ use super::routes::Routes;
 use crate::forward::BUFFER_MAX;
 
 pub fn config(routes: Arc<ArcSwap<Routes>>) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let resolver = Resolver { routes, nameless: self_signed()?.into() };
+    let resolver = Resolver {
+        routes,
+        nameless: self_signed()?.into(),
+    };
     let builder = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()?;
-    let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(resolver));
+    let mut config = builder
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
     config.ignore_client_order = true;
     config.ticketer = Ticketer::new()?;
@@ -65,7 +70,9 @@ struct Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let Some(name) = hello.server_name() else { return Some(Arc::clone(&self.nameless)) };
+        let Some(name) = hello.server_name() else {
+            return Some(Arc::clone(&self.nameless));
+        };
         self.routes.load().certificate(&name.parse().ok()?)
     }
 }

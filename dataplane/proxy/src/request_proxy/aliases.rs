@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::protocol::{Endpoint, Frontend, Update};
 use crate::forward::{Alias, Balancer, Caller, Client};
-use crate::lock;
 use crate::report::{Edge, Source};
 use crate::serve::HTTP1_DRAIN_DELAY;
 use crate::table::remove_unlisted;
@@ -63,7 +63,10 @@ impl Aliases {
             remove_unlisted(&mut update.frontends, self.frontends.keys());
         }
         for (alias, endpoint) in update.callers {
-            let kept = self.callers.remove(&alias).filter(|old| Some(&old.endpoint) == endpoint.as_ref());
+            let kept = self
+                .callers
+                .remove(&alias)
+                .filter(|old| Some(&old.endpoint) == endpoint.as_ref());
             let entry = kept.or_else(|| endpoint.map(|endpoint| self.new_caller(alias, endpoint)));
             self.callers.extend(entry.map(|entry| (alias, entry)));
         }
@@ -85,8 +88,11 @@ impl Aliases {
     }
 
     fn new_caller(&self, alias: Ipv4Addr, endpoint: Endpoint) -> CallerEntry {
-        let owner =
-            self.callers.values().find(|it| it.endpoint.task == endpoint.task).map_or(alias, |it| it.owner);
+        let owner = self
+            .callers
+            .values()
+            .find(|it| it.endpoint.task == endpoint.task)
+            .map_or(alias, |it| it.owner);
         CallerEntry {
             endpoint,
             owner,
@@ -96,7 +102,10 @@ impl Aliases {
     }
 
     fn new_frontend(&self, frontend: Frontend) -> FrontendEntry {
-        let sibling = self.frontends.values().find(|it| it.frontend.service == frontend.service);
+        let sibling = self
+            .frontends
+            .values()
+            .find(|it| it.frontend.service == frontend.service);
         let balancer = sibling.map(|it| it.balancer.sibling()).unwrap_or_default().into();
         FrontendEntry {
             frontend,
@@ -111,26 +120,54 @@ impl Aliases {
     pub fn maintain(&mut self) {
         self.frontends.retain(|_, entry| {
             entry.balancer.close_idle_connections();
-            entry.retired_at.is_none_or(|at| at.elapsed() < 2 * HTTP1_DRAIN_DELAY)
+            entry
+                .retired_at
+                .is_none_or(|at| at.elapsed() < 2 * HTTP1_DRAIN_DELAY)
         });
     }
 
     /// Returns the name of the task with this [`Link::owner`].
     pub fn task(&self, owner: IpAddr) -> Option<String> {
-        self.callers.values().find(|it| it.owner == owner).map(|it| it.endpoint.task.clone())
+        self.callers
+            .values()
+            .find(|it| it.owner == owner)
+            .map(|it| it.endpoint.task.clone())
     }
 
     pub fn link(&self, caller: Ipv4Addr, frontend: Ipv4Addr) -> Option<Link> {
-        let CallerEntry { endpoint, owner, outbound, removed } = self.callers.get(&caller)?;
-        let FrontendEntry { frontend, balancer, has_input, retired, .. } = self.frontends.get(&frontend)?;
-        let mut shared = lock(outbound);
-        let outbound = shared
-            .upgrade()
-            .unwrap_or_else(|| Alias { address: endpoint.outbound, owner: Caller::new() }.into());
+        let CallerEntry {
+            endpoint,
+            owner,
+            outbound,
+            removed,
+        } = self.callers.get(&caller)?;
+        let FrontendEntry {
+            frontend,
+            balancer,
+            has_input,
+            retired,
+            ..
+        } = self.frontends.get(&frontend)?;
+        let mut shared = outbound.lock();
+        let outbound = shared.upgrade().unwrap_or_else(|| {
+            Alias {
+                address: endpoint.outbound,
+                owner: Caller::new(),
+            }
+            .into()
+        });
         *shared = Arc::downgrade(&outbound);
-        let source = endpoint.service.clone().map_or(Source::Container, Source::Service);
+        let source = endpoint
+            .service
+            .clone()
+            .map_or(Source::Container, Source::Service);
         Some(Link {
-            edge: Edge { source, service: frontend.service.clone(), port: frontend.port }.into(),
+            edge: Edge {
+                source,
+                service: frontend.service.clone(),
+                port: frontend.port,
+            }
+            .into(),
             client: Client::Task(endpoint.task.as_str().into()),
             address: endpoint.address,
             owner: *owner,

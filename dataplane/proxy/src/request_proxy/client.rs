@@ -89,7 +89,11 @@ impl Helper for Launch {
     }
 
     fn acknowledgement(reply: Reply) -> Option<(u64, ())> {
-        if let Reply::Configured(version) = reply { Some((version, ())) } else { None }
+        if let Reply::Configured(version) = reply {
+            Some((version, ()))
+        } else {
+            None
+        }
     }
 }
 
@@ -99,12 +103,23 @@ impl Metered for Launch {
     }
 
     fn measurements(reply: Reply) -> Option<Measurements> {
-        if let Reply::Measured(measurements) = reply { Some(measurements) } else { None }
+        if let Reply::Measured(measurements) = reply {
+            Some(measurements)
+        } else {
+            None
+        }
     }
 }
 
 /// Returns the number of callers' connections to the proxy at `control`. Fails if no proxy responds.
 pub async fn connections(control: &Path) -> Result<usize, Error> {
-    let reply = Connection::<Launch>::connect(control).await?.request(&Request::Connections).await?;
-    if let Reply::Connections(count) = reply { Ok(count) } else { Err(Error::Unexpected) }
+    let reply = Connection::<Launch>::connect(control)
+        .await?
+        .request(&Request::Connections)
+        .await?;
+    if let Reply::Connections(count) = reply {
+        Ok(count)
+    } else {
+        Err(Error::Unexpected)
+    }
 }

@@ -30,7 +30,14 @@ pub struct HalfClosable {
 
 impl HalfClosable {
     pub fn new(stream: TcpStream, permit: Arc<ConnectionPermit>) -> Self {
-        Self { stream, permit, has_read: false, paused: None, has_written: false, hidden: None }
+        Self {
+            stream,
+            permit,
+            has_read: false,
+            paused: None,
+            has_written: false,
+            hidden: None,
+        }
     }
 }
 
@@ -41,7 +48,10 @@ impl AsyncRead for HalfClosable {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
+        if Pin::new(&mut self.stream)
+            .poll_read(context, buffer)?
+            .is_pending()
+        {
             self.paused = self.paused.or_else(|| self.has_read.then(Instant::now));
             return Poll::Pending;
         }
@@ -51,9 +61,12 @@ impl AsyncRead for HalfClosable {
         }
         if !self.has_written
             && self.has_read
-            && self.paused.is_none_or(|at| at.elapsed().as_micros() < ABANDONED_AFTER.into())
+            && self
+                .paused
+                .is_none_or(|at| at.elapsed().as_micros() < ABANDONED_AFTER.into())
         {
-            self.hidden.get_or_insert_with(|| Box::pin(sleep(RESPONSE_TIMEOUT)));
+            self.hidden
+                .get_or_insert_with(|| Box::pin(sleep(RESPONSE_TIMEOUT)));
         }
         let is_answered = self.has_written && !self.permit.has_requests();
         self.hidden

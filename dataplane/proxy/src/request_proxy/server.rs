@@ -58,7 +58,10 @@ impl Service for Server {
 
     fn start([listener, _]: Descriptors, proxy: Arc<RequestProxy>, drain: &Drain) -> io::Result<Self> {
         let listener = TcpListener::from_std(listener.into())?;
-        drain.spawn("request proxy listener", Arc::clone(&proxy).serve(listener, drain.clone()));
+        drain.spawn(
+            "request proxy listener",
+            Arc::clone(&proxy).serve(listener, drain.clone()),
+        );
         Ok(Self(proxy))
     }
 

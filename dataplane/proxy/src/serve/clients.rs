@@ -6,15 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 
 use mesh_helper::server::Drain;
 use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::forward::{Caller, Profile, open_connections};
-use crate::lock;
 
 /// Maximum number of connections plus requests in flight.
 const LOAD_MAX: usize = 60_000;
@@ -72,14 +72,23 @@ fn owner_of(address: IpAddr) -> IpAddr {
 
 impl Clients {
     pub fn new(profile: &'static Profile) -> Self {
-        let descriptors = getrlimit(Resource::RLIMIT_NOFILE).ok().and_then(|(_, hard)| hard.try_into().ok());
+        let descriptors = getrlimit(Resource::RLIMIT_NOFILE)
+            .ok()
+            .and_then(|(_, hard)| hard.try_into().ok());
         let capacity = LOAD_MAX.min(descriptors.unwrap_or(usize::MAX) / 4 * 3);
         let (connections, owners, load, limited) = Default::default();
-        Self { profile, connections, owners, load, capacity, limited }
+        Self {
+            profile,
+            connections,
+            owners,
+            load,
+            capacity,
+            limited,
+        }
     }
 
     pub fn connections(&self) -> usize {
-        lock(&self.connections).len()
+        self.connections.lock().len()
     }
 
     pub fn admit(self: &Arc<Self>, peer: IpAddr, drain: Drain) -> Arc<ConnectionPermit> {
@@ -89,10 +98,19 @@ impl Clients {
             working: 0,
             deadline: Instant::now() + self.profile.first_request_timeout,
         };
-        let activity = Arc::new(Activity { caller: Caller::new(), state: state.into() });
-        lock(&self.connections).insert(activity.caller.id, Arc::clone(&activity));
+        let activity = Arc::new(Activity {
+            caller: Caller::new(),
+            state: state.into(),
+        });
+        self.connections
+            .lock()
+            .insert(activity.caller.id, Arc::clone(&activity));
         self.load.fetch_add(1, Relaxed);
-        Arc::new(ConnectionPermit { clients: Arc::clone(self), activity, drain })
+        Arc::new(ConnectionPermit {
+            clients: Arc::clone(self),
+            activity,
+            drain,
+        })
     }
 
     pub fn enforce_capacity(&self) {
@@ -110,10 +128,15 @@ impl Clients {
     /// Closes up to `eighths` of what the largest clients hold, but leaves each client `spared` [`UNIT`]s. A client's oldest
     /// idle connections go first.
     pub fn shed(&self, eighths: usize, spared: usize) {
-        let mut all: Vec<_> =
-            lock(&self.connections).values().map(|it| (*lock(&it.state), Arc::clone(it))).collect();
+        let mut all: Vec<_> = self
+            .connections
+            .lock()
+            .values()
+            .map(|it| (*it.state.lock(), Arc::clone(it)))
+            .collect();
         all.sort_unstable_by_key(|(state, _)| Reverse((state.working > 0, state.deadline)));
-        let (mut held, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
+        let mut held = HashMap::<_, usize>::new();
+        let mut ranked = Vec::new();
         for (State { peer, requests, .. }, activity) in all {
             let size = activity.caller.connections().max(1) + requests + activity.caller.backlog() / UNIT;
             let rank = held.entry(owner_of(peer)).or_default();
@@ -133,32 +156,40 @@ impl Clients {
     /// Forgets old cancellations, inactive owners and forwarded backlogs. Call this once per second.
     pub fn age(&self) {
         // The headers and framing of a channel that is never idle would add up, and make it look like the largest client.
-        for Activity { caller, state } in lock(&self.connections).values().map(Arc::as_ref) {
-            let State { requests, working, .. } = *lock(state);
+        for Activity { caller, state } in self.connections.lock().values().map(Arc::as_ref) {
+            let State {
+                requests, working, ..
+            } = *state.lock();
             if requests == working && !caller.has_unread_uploads() {
                 caller.release(usize::MAX);
             }
         }
-        lock(&self.owners).retain(|_, owner| {
-            let forgotten = owner.cancelled.load(Relaxed).min(self.profile.cancellations_per_second);
+        self.owners.lock().retain(|_, owner| {
+            let forgotten = owner
+                .cancelled
+                .load(Relaxed)
+                .min(self.profile.cancellations_per_second);
             owner.cancelled.fetch_sub(forgotten, Relaxed) > forgotten || Arc::strong_count(owner) > 1
         });
     }
 
     pub fn record_limit(&self, client: IpAddr) {
-        let mut limited = lock(&self.limited);
+        let mut limited = self.limited.lock();
         if limited.len() < LIMITED_MAX {
             limited.insert(owner_of(client));
         }
     }
 
     pub fn take_limited(&self) -> Vec<IpAddr> {
-        std::mem::take(&mut *lock(&self.limited)).into_iter().collect()
+        std::mem::take(&mut *self.limited.lock()).into_iter().collect()
     }
 }
 
 /// Returns the number of allocated bytes (mallinfo2(3)).
-#[expect(unsafe_code, reason = "a confined process cannot read /proc, and the resident size rarely shrinks")]
+#[expect(
+    unsafe_code,
+    reason = "a confined process cannot read /proc, and the resident size rarely shrinks"
+)]
 fn heap_size() -> usize {
     // SAFETY: `mallinfo2` has no arguments, and locks each arena that it reads.
     let info = unsafe { nix::libc::mallinfo2() };
@@ -188,16 +219,16 @@ impl ConnectionPermit {
     }
 
     pub fn has_requests(&self) -> bool {
-        lock(&self.activity.state).requests > 0
+        self.activity.state.lock().requests > 0
     }
 
     pub fn peer(&self) -> IpAddr {
-        lock(&self.activity.state).peer
+        self.activity.state.lock().peer
     }
 
     /// Attributes the connection to the client that a PROXY protocol header or an alias names.
     pub fn set_peer(&self, peer: IpAddr) {
-        lock(&self.activity.state).peer = peer;
+        self.activity.state.lock().peer = peer;
     }
 
     /// Runs `work` until the connection is closed in favour of other clients.
@@ -212,17 +243,25 @@ impl ConnectionPermit {
     /// Waits until the client has been inactive for too long.
     pub async fn idle(&self) {
         loop {
-            let (State { working, deadline, .. }, now) = (*lock(&self.activity.state), Instant::now());
+            let State {
+                working, deadline, ..
+            } = *self.activity.state.lock();
+            let now = Instant::now();
             if working == 0 && deadline <= now {
                 return;
             }
-            sleep_until(if working == 0 { deadline } else { now + self.profile().idle_timeout }).await;
+            sleep_until(if working == 0 {
+                deadline
+            } else {
+                now + self.profile().idle_timeout
+            })
+            .await;
         }
     }
 
     /// Starts a request, or returns `None` if `client` has too many. A flood of cancellations also ends the connection.
     pub fn request(self: &Arc<Self>, client: IpAddr) -> Option<RequestPermit> {
-        let owner = Arc::clone(lock(&self.clients.owners).entry(owner_of(client)).or_default());
+        let owner = Arc::clone(self.clients.owners.lock().entry(owner_of(client)).or_default());
         let cancelled = owner.cancelled.load(Relaxed);
         if owner.requests.load(Relaxed) + cancelled >= self.profile().requests
             || self.activity.caller.closed.is_cancelled()
@@ -235,9 +274,13 @@ impl ConnectionPermit {
         }
         owner.requests.fetch_add(1, Relaxed);
         self.clients.load.fetch_add(1, Relaxed);
-        lock(&self.activity.state).requests += 1;
-        let mut permit =
-            RequestPermit { connection: Arc::clone(self), owner, is_working: false, is_answered: false };
+        self.activity.state.lock().requests += 1;
+        let mut permit = RequestPermit {
+            connection: Arc::clone(self),
+            owner,
+            is_working: false,
+            is_answered: false,
+        };
         permit.set_working(true);
         Some(permit)
     }
@@ -246,7 +289,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.activity.caller.closed.cancel();
-        lock(&self.clients.connections).remove(&self.activity.caller.id);
+        self.clients.connections.lock().remove(&self.activity.caller.id);
         self.clients.load.fetch_sub(1, Relaxed);
     }
 }
@@ -263,7 +306,7 @@ pub struct RequestPermit {
 impl RequestPermit {
     /// Records progress. A request is working while it waits for the task, and not while it waits for the client.
     pub fn set_working(&mut self, is_working: bool) {
-        let mut state = lock(&self.connection.activity.state);
+        let mut state = self.connection.activity.state.lock();
         state.working = state.working + usize::from(is_working) - usize::from(self.is_working);
         state.deadline = Instant::now() + self.connection.profile().idle_timeout;
         self.is_working = is_working;
@@ -273,14 +316,16 @@ impl RequestPermit {
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.set_working(false);
-        let mut state = lock(&self.connection.activity.state);
+        let mut state = self.connection.activity.state.lock();
         state.requests -= 1;
         if state.requests == 0 && !self.connection.caller().has_unread_uploads() {
             self.connection.caller().release(usize::MAX);
         }
         self.connection.clients.load.fetch_sub(1, Relaxed);
         self.owner.requests.fetch_sub(1, Relaxed);
-        self.owner.cancelled.fetch_add((!self.is_answered).into(), Relaxed);
+        self.owner
+            .cancelled
+            .fetch_add((!self.is_answered).into(), Relaxed);
     }
 }
 
@@ -290,39 +335,61 @@ mod tests {
 
     #[test]
     fn full_gateway_closes_idle_connections_of_largest_prefix() {
-        let clients = Arc::new(Clients { capacity: 15, ..Clients::new(Profile::GATEWAY) });
+        let clients = Arc::new(Clients {
+            capacity: 15,
+            ..Clients::new(Profile::GATEWAY)
+        });
         let admit = |peer: &str| clients.admit(peer.parse().unwrap(), Drain::default());
         let kept = ["192.0.2.1", "192.0.2.1", "2001:db8::ffff"].map(admit);
         let _busy = kept[2].request(kept[2].peer());
         let flood: Vec<_> = (0..12).map(|host| admit(&format!("2001:db8::{host}"))).collect();
         clients.enforce_capacity();
         let closed = |all: &[Arc<ConnectionPermit>]| {
-            all.iter().filter(|it| it.activity.caller.closed.is_cancelled()).count()
+            all.iter()
+                .filter(|it| it.activity.caller.closed.is_cancelled())
+                .count()
         };
-        assert_eq!((closed(&kept), closed(&flood), clients.take_limited()), (0, 2, vec![flood[0].peer()]));
+        assert_eq!(
+            (closed(&kept), closed(&flood), clients.take_limited()),
+            (0, 2, vec![flood[0].peer()])
+        );
     }
 
     #[test]
     fn caller_is_charged_for_its_connections_to_tasks() {
         let clients = Arc::new(Clients::new(Profile::REQUEST_PROXY));
         let all = [1, 2, 2, 2].map(|host| clients.admit([244, 0, 0, host].into(), Drain::default()));
-        let _pooled: Vec<_> = (0..9).map(|_| all[0].caller().meter(tokio::io::empty())).collect();
+        let _pooled: Vec<_> = (0..9)
+            .map(|_| all[0].caller().meter(tokio::io::empty()))
+            .collect();
         let shed = |spared| {
             clients.shed(1, spared);
             all.each_ref().map(|it| it.caller().closed.is_cancelled())
         };
-        assert_eq!([SMALL_CLIENT, 0].map(shed), [[false; 4], [true, false, false, false]]);
+        assert_eq!(
+            [SMALL_CLIENT, 0].map(shed),
+            [[false; 4], [true, false, false, false]]
+        );
     }
 
     #[test]
     fn cancelled_requests_count_until_they_expire() {
         let clients = Arc::new(Clients::new(Profile::GATEWAY));
         let proxy = clients.admit([192, 0, 2, 1].into(), Drain::default());
-        let cancel_all =
-            |client| std::iter::from_fn(|| proxy.request([203, 0, 113, client].into())).take(9999).count();
-        assert_eq!([1, 1, 2].map(cancel_all), [Profile::GATEWAY.requests, 0, Profile::GATEWAY.requests]);
+        let cancel_all = |client| {
+            std::iter::from_fn(|| proxy.request([203, 0, 113, client].into()))
+                .take(9999)
+                .count()
+        };
+        assert_eq!(
+            [1, 1, 2].map(cancel_all),
+            [Profile::GATEWAY.requests, 0, Profile::GATEWAY.requests]
+        );
         clients.age();
         assert_eq!(cancel_all(1), Profile::GATEWAY.cancellations_per_second);
-        assert!(!proxy.activity.caller.closed.is_cancelled(), "other clients share the proxy's connection");
+        assert!(
+            !proxy.activity.caller.closed.is_cancelled(),
+            "other clients share the proxy's connection"
+        );
     }
 }

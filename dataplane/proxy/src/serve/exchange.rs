@@ -46,7 +46,14 @@ impl Exchange {
         let (mut head, body) = request.into_parts();
         let upload = Upload::new(&head, body, connection.caller(), connection.profile());
         let permit = connection.request(client).ok_or(Refusal::Limited)?;
-        Ok(Self { upgrade: head.extensions.remove(), head, upload, permit, record: None, lease: None })
+        Ok(Self {
+            upgrade: head.extensions.remove(),
+            head,
+            upload,
+            permit,
+            record: None,
+            lease: None,
+        })
     }
 
     /// Fails for a request that cannot be forwarded.
@@ -54,7 +61,9 @@ impl Exchange {
         if self.head.method == Method::CONNECT || headers::has_unknown_coding(&self.head.headers) {
             return Err(Refusal::Unsupported);
         }
-        (self.head.headers.len() <= HEADERS_MAX).then_some(()).ok_or(Refusal::Headers)
+        (self.head.headers.len() <= HEADERS_MAX)
+            .then_some(())
+            .ok_or(Refusal::Headers)
     }
 
     /// Sends the request to a task. See [`forward::send`].
@@ -88,23 +97,42 @@ impl Exchange {
 
     /// Attaches the request's resources to the response, which releases them at its end.
     pub fn finish(self, response: Result<Response, Refusal>) -> Response<Download> {
-        let Self { head, mut permit, mut record, lease, upgrade, .. } = self;
+        let Self {
+            head,
+            mut permit,
+            mut record,
+            lease,
+            upgrade,
+            ..
+        } = self;
         // A proxy in front may disagree on where such a request ends.
         let is_malformed = matches!(response, Err(Refusal::Unsupported | Refusal::Host));
-        let (mut response, is_http1) =
-            (response.unwrap_or_else(Response::from), head.version < Version::HTTP_2);
+        let (mut response, is_http1) = (
+            response.unwrap_or_else(Response::from),
+            head.version < Version::HTTP_2,
+        );
         permit.is_answered = true;
         let deadline = record.as_mut().and_then(|record| {
             record.respond(&response);
-            record.deadline.filter(|_| record.awaits_trailers()).map(|at| Box::pin(sleep_until(at)))
+            record
+                .deadline
+                .filter(|_| record.awaits_trailers())
+                .map(|at| Box::pin(sleep_until(at)))
         });
-        let mut in_flight = InFlight { permit, record, lease, deadline };
+        let mut in_flight = InFlight {
+            permit,
+            record,
+            lease,
+            deadline,
+        };
         if let Some(client) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
             tokio::spawn(in_flight.switch_protocols(client, hyper::upgrade::on(&mut response)));
             return response.map(Download::new);
         }
         if is_http1 && is_malformed {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         if head.method == Method::HEAD && !is_http1 {
             drop(std::mem::take(response.body_mut()));
@@ -126,7 +154,9 @@ struct InFlight {
 impl InFlight {
     /// Relays the new protocol after a response with status 101.
     async fn switch_protocols(mut self, client: OnUpgrade, backend: OnUpgrade) {
-        let (Some(record), Some(lease)) = (&mut self.record, &self.lease) else { return };
+        let (Some(record), Some(lease)) = (&mut self.record, &self.lease) else {
+            return;
+        };
         let relay = async {
             if let Ok((client, backend)) = tokio::try_join!(client, backend) {
                 let client = InspectReader::new(TokioIo::new(client), |data| {
@@ -135,14 +165,19 @@ impl InFlight {
                 tunnel(client, TokioIo::new(backend), record).await;
             }
         };
-        self.permit.connection.until_shed(lease.task.clone().while_present(relay)).await;
+        self.permit
+            .connection
+            .until_shed(lease.task.clone().while_present(relay))
+            .await;
     }
 
     /// Measures a frame of the response. A gRPC call that breaks or expires gets the status that its client would have
     /// derived from a direct connection.
     fn pass(&mut self, polled: NextFrame, context: &mut Context<'_>) -> NextFrame {
         self.permit.set_working(polled.is_pending());
-        let Some(record) = &mut self.record else { return polled };
+        let Some(record) = &mut self.record else {
+            return polled;
+        };
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
                 record.response_bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
@@ -153,7 +188,10 @@ impl InFlight {
         if !record.awaits_trailers() {
             return polled;
         }
-        let has_expired = self.deadline.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready());
+        let has_expired = self
+            .deadline
+            .as_mut()
+            .is_some_and(|timer| timer.as_mut().poll(context).is_ready());
         let trailers = match polled {
             Poll::Ready(Some(Ok(frame))) if frame.is_trailers() => {
                 let trailers = frame.into_trailers().unwrap_or_default();

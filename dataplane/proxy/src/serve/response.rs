@@ -71,7 +71,9 @@ impl From<Refusal> for Response {
             Refusal::Disabled | Refusal::Authenticator => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::Forward(NoTask | RouteChanged) => {
                 // The value is the default restart delay, in seconds.
-                response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
+                response
+                    .headers_mut()
+                    .insert(RETRY_AFTER, HeaderValue::from_static("5"));
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Refusal::Forward(Timeout) => StatusCode::GATEWAY_TIMEOUT,
@@ -85,13 +87,18 @@ impl From<Refusal> for Response {
 pub fn failed_call(error: &forward::Error) -> Response {
     let mut response = Response::default();
     *response.headers_mut() = grpc::trailers(error.grpc_status(), error);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }
 
 pub fn text(text: String) -> Response {
     let mut response = Response::new(boxed(Full::from(text)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }
 

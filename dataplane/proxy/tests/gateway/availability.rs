@@ -25,7 +25,9 @@ async fn start() -> World {
 }
 
 async fn is_refused(address: SocketAddr) -> bool {
-    TcpStream::connect(address).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    TcpStream::connect(address)
+        .await
+        .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Waits until the HTTP port and the HTTPS port do or do not refuse connections.
@@ -53,14 +55,21 @@ async fn only_stale_gateway_without_any_task_refuses_connections() {
     world.edit("web", |web| web.upstream.backends.clear());
     world.route("other", "b.example.test", address, Options::default());
     become_stale().await;
-    assert_eq!(statuses(&world.get("/", "").await), [503], "another service still has a task");
+    assert_eq!(
+        statuses(&world.get("/", "").await),
+        [503],
+        "another service still has a task"
+    );
 
     let readiness = keep_alive(&format!("GET {READINESS_PATH}"), "");
     let mut balancer = open(world.http, &readiness).await;
     read_until(&mut balancer, "ready\n").await;
     drop(task);
     wait_refused(&world, [true, true]).await;
-    assert_eq!(TcpListener::bind(world.https).await.unwrap_err().kind(), ErrorKind::AddrInUse);
+    assert_eq!(
+        TcpListener::bind(world.https).await.unwrap_err().kind(),
+        ErrorKind::AddrInUse
+    );
     write(&mut balancer, &readiness).await;
     assert_has(&rest(balancer).await, &["503", "Connection: close", "stale"]);
 
@@ -79,11 +88,18 @@ async fn hold_or_redirect_keeps_stale_gateway_open() {
     let (_, closed) = listen("127.0.0.78:0").await;
     world.route("web", HOST, closed, Options::default());
     become_stale().await;
-    for (hold_until, is_refused) in [(None, true), (Some(u64::MAX), false), (Some(monotonic_now()), true)] {
+    for (hold_until, is_refused) in [
+        (None, true),
+        (Some(u64::MAX), false),
+        (Some(monotonic_now()), true),
+    ] {
         world.edit("web", |web| web.upstream.hold_until = hold_until);
         wait_refused(&world, [is_refused; 2]).await;
     }
-    let redirect = Options { redirect: Some(HOST.parse().unwrap()), ..Options::default() };
+    let redirect = Options {
+        redirect: Some(HOST.parse().unwrap()),
+        ..Options::default()
+    };
     world.route("old", "old.example.test", closed, redirect);
     wait_refused(&world, [false, false]).await;
 }
@@ -97,7 +113,11 @@ async fn gateway_without_keys_refuses_only_useless_ports() {
     world.edit("admin", |admin| admin.secrets.clear());
     wait_refused(&world, [true, true]).await;
 
-    world.table.settings.challenges.insert("token".into(), "authorization".into());
+    world
+        .table
+        .settings
+        .challenges
+        .insert("token".into(), "authorization".into());
     world.apply();
     wait_refused(&world, [false, true]).await;
     world.table.settings.challenges.clear();
@@ -105,7 +125,10 @@ async fn gateway_without_keys_refuses_only_useless_ports() {
     assert_eq!(statuses(&world.get("/", "").await), [200]);
     assert!(is_refused(world.https).await);
 
-    let fallback = Fallback { https: Some(task.address.port()), ..Fallback::default() };
+    let fallback = Fallback {
+        https: Some(task.address.port()),
+        ..Fallback::default()
+    };
     world.edit("web", |web| web.routing.fallback = Some(fallback));
     wait_refused(&world, [false, false]).await;
 }

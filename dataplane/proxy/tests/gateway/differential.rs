@@ -81,8 +81,10 @@ type Outcome = (Vec<u16>, [usize; 2], Vec<String>);
 
 /// Sends `case`, followed by a request that closes the connection.
 async fn outcome(proxy: SocketAddr, task: &Task, case: &str) -> Outcome {
-    let text =
-        case.replace('@', " HTTP/1.1|Host: a.example.test|").replace('|', "\r\n") + &request("GET /last", "");
+    let text = case
+        .replace('@', " HTTP/1.1|Host: a.example.test|")
+        .replace('|', "\r\n")
+        + &request("GET /last", "");
     let mut stream = TcpStream::connect(proxy).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
     let (response, seen) = (rest(stream).await, task.take());
@@ -92,7 +94,10 @@ async fn outcome(proxy: SocketAddr, task: &Task, case: &str) -> Outcome {
             .is_none_or(|(name, _)| ["host", "x-a", "x-b", "cookie", "range"].contains(&name))
     };
     (
-        statuses(&response).into_iter().filter(|status| *status != 100).collect(),
+        statuses(&response)
+            .into_iter()
+            .filter(|status| *status != 100)
+            .collect(),
         [bodies, response.to_lowercase().matches("etag: \"1\"").count()],
         seen.iter()
             .map(|request| request.lines().filter(is_compared).collect::<Vec<_>>().join("|"))
@@ -109,7 +114,10 @@ async fn gateway_agrees_with_caddy_and_haproxy() {
     let mut differences = Vec::new();
     for case in ORDINARY.iter().chain(UNUSUAL) {
         let own = outcome(world.http, &task, case).await;
-        let others = [outcome(caddy.address, &task, case).await, outcome(haproxy.address, &task, case).await];
+        let others = [
+            outcome(caddy.address, &task, case).await,
+            outcome(haproxy.address, &task, case).await,
+        ];
         let is_refused = own.0[0] >= 400 && own.2.iter().all(|request| request.starts_with("GET /last"));
         let agrees = if ORDINARY.contains(case) {
             own.0[0] == 200 && others.iter().all(|it| *it == own)

@@ -17,7 +17,9 @@ async fn holding() -> (World, TcpSocket) {
     let (mut world, socket) = (World::new().await, TcpSocket::new_v4().unwrap());
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     world.route("web", HOST, socket.local_addr().unwrap(), Options::default());
-    world.edit("web", |web| web.upstream.hold_until = Some(monotonic_now() + 30_000_000_000));
+    world.edit("web", |web| {
+        web.upstream.hold_until = Some(monotonic_now() + 30_000_000_000);
+    });
     (world, socket)
 }
 
@@ -41,7 +43,9 @@ async fn post_waits_for_task_and_then_for_listener() {
     world.edit("web", |web| web.upstream.backends.clear());
     let early = open(world.http, &post).await;
     wait_until_held(&world, 1).await;
-    world.edit("web", |web| web.upstream.backends.push(backend([127, 0, 0, 1].into())));
+    world.edit("web", |web| {
+        web.upstream.backends.push(backend([127, 0, 0, 1].into()));
+    });
     let late = open(world.http, &post).await;
     wait_until_held(&world, 1).await;
     let task = Task::serve(socket.listen(8).unwrap());
@@ -49,7 +53,10 @@ async fn post_waits_for_task_and_then_for_listener() {
         assert_has(&rest(client).await, &["200 OK", "\nbody"]);
     }
     let counts = world.counts();
-    assert_eq!((task.take().len(), counts.outcomes(true), counts.retries), (2, (2, 0), 0));
+    assert_eq!(
+        (task.take().len(), counts.outcomes(true), counts.retries),
+        (2, (2, 0), 0)
+    );
 }
 
 #[tokio::test]
@@ -71,18 +78,28 @@ async fn expired_or_cancelled_hold_fails_with_retry_after() {
 async fn waiting_request_obeys_rules_added_during_hold() {
     fn add_inner_route(web: &mut Service) {
         let outer = web.routing.routes[0].clone();
-        web.routing.routes.push(Route { path: "/admin".parse().unwrap(), options: protected(), ..outer });
+        web.routing.routes.push(Route {
+            path: "/admin".parse().unwrap(),
+            options: protected(),
+            ..outer
+        });
     }
     type Change = fn(&mut Service);
     let cases: [(Change, _); 5] = [
         (
             |web| {
-                web.clients =
-                    Some(RuleList { label: Label::Clients, rules: Vec::new().into(), audit: false });
+                web.clients = Some(RuleList {
+                    label: Label::Clients,
+                    rules: Vec::new().into(),
+                    audit: false,
+                });
             },
             403,
         ),
-        (|web| web.routing.routes[0].options.clients = Some(Vec::new()), 403),
+        (
+            |web| web.routing.routes[0].options.clients = Some(Vec::new()),
+            403,
+        ),
         (|web| web.routing.routes[0].options = protected(), 503),
         (add_inner_route, 503),
         (|web| web.routing.routes[0].options.compress = true, 200),
@@ -104,7 +121,9 @@ async fn waiting_request_obeys_rules_added_during_hold() {
 #[tokio::test]
 async fn request_timeout_applies_during_hold() {
     let (mut world, _socket) = holding().await;
-    world.edit("web", |web| web.upstream.requests.timeout = Some(Duration::from_millis(100)));
+    world.edit("web", |web| {
+        web.upstream.requests.timeout = Some(Duration::from_millis(100));
+    });
     assert_eq!(statuses(&world.get("/", "").await), [504]);
 }
 
@@ -113,7 +132,12 @@ async fn waiting_requests_are_bounded_and_delay_no_other_service() {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     let ((mut world, _socket), other) = (holding().await, Task::start("127.0.0.1:0").await);
-    world.route("other", &format!("{HOST}/other"), other.address, Options::default());
+    world.route(
+        "other",
+        &format!("{HOST}/other"),
+        other.address,
+        Options::default(),
+    );
     let mut waiting = Vec::new();
     for _ in 0..1024 {
         waiting.push(open(world.http, &request("GET /", "")).await);
@@ -121,7 +145,11 @@ async fn waiting_requests_are_bounded_and_delay_no_other_service() {
     wait_until_held(&world, 1024).await;
     assert_eq!(statuses(&world.get("/", "").await), [503]);
     assert_eq!(statuses(&world.get("/other", "").await), [200]);
-    assert_eq!(world.counts().outcomes(true), (2, 1), "the other requests still wait");
+    assert_eq!(
+        world.counts().outcomes(true),
+        (2, 1),
+        "the other requests still wait"
+    );
 }
 
 #[tokio::test]
@@ -137,5 +165,12 @@ async fn outdated_task_serves_route_on_its_former_port() {
     for _ in 0..10 {
         assert_eq!(statuses(&world.get("/", "").await), [200]);
     }
-    assert_eq!((old.take().is_empty(), new.take().is_empty(), world.counts().retries), (false, false, 0));
+    assert_eq!(
+        (
+            old.take().is_empty(),
+            new.take().is_empty(),
+            world.counts().retries
+        ),
+        (false, false, 0)
+    );
 }

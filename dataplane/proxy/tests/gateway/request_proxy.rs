@@ -52,10 +52,22 @@ impl Node {
         table.callers.insert(Ipv4Addr::LOCALHOST, caller);
         table.frontends.insert(
             Ipv4Addr::LOCALHOST,
-            Frontend { service: "api".into(), vni: 1, port: served.port(), upstream },
+            Frontend {
+                service: "api".into(),
+                vni: 1,
+                port: served.port(),
+                upstream,
+            },
         );
         proxy.configure(table.update(None));
-        (Self { proxy, table, address }, listener)
+        (
+            Self {
+                proxy,
+                table,
+                address,
+            },
+            listener,
+        )
     }
 
     fn report(&self) -> Report {
@@ -89,7 +101,12 @@ impl Channel {
         });
         let (client, connection) = h2::client::handshake(open(node.address, "").await).await.unwrap();
         tokio::spawn(connection);
-        Self { node, client, calls, server }
+        Self {
+            node,
+            client,
+            calls,
+            server,
+        }
     }
 
     fn call(&mut self, method: &str, timeout: &str) -> (ResponseFuture, SendStream<Bytes>) {
@@ -108,7 +125,13 @@ impl Channel {
     async fn end(&mut self, status: u16) -> HeaderMap {
         let (request, mut response) = self.accept().await;
         response
-            .send_response(Response::builder().header("grpc-status", status).body(()).unwrap(), true)
+            .send_response(
+                Response::builder()
+                    .header("grpc-status", status)
+                    .body(())
+                    .unwrap(),
+                true,
+            )
             .unwrap();
         request.into_parts().0.headers
     }
@@ -130,8 +153,10 @@ async fn http1_messages_pass_unchanged_from_outbound_alias() {
         "POST /a/../b?c",
         "traceparent: 1\r\nX-Forwarded-For: x\r\nTrailer: Sum\r\nTransfer-Encoding: chunked\r\n",
     );
-    let (body, response) =
-        ("1\r\nx\r\n0\r\nSum: 7\r\n\r\n", "HTTP/1.1 200 Fine\r\nx-ID: 1\r\nContent-Length: 1\r\n\r\n!");
+    let (body, response) = (
+        "1\r\nx\r\n0\r\nSum: 7\r\n\r\n",
+        "HTTP/1.1 200 Fine\r\nx-ID: 1\r\nContent-Length: 1\r\n\r\n!",
+    );
     let mut client = open(node.address, &head).await;
     let (mut server, seen) = answer(&listener, "").await;
     assert_eq!((seen, server.peer_addr().unwrap().ip()), (head, OUTBOUND.into()));
@@ -146,8 +171,11 @@ async fn http1_messages_pass_unchanged_from_outbound_alias() {
 #[tokio::test]
 async fn unread_body_never_precedes_request_of_another_connection() {
     let (node, listener) = Node::start(1, |_| {}).await;
-    let mut first =
-        open(node.address, &(keep_alive("POST /", "Content-Length: 10\r\n") + "GET /evil?")).await;
+    let mut first = open(
+        node.address,
+        &(keep_alive("POST /", "Content-Length: 10\r\n") + "GET /evil?"),
+    )
+    .await;
     let (mut poisoned, _) = answer(&listener, "").await;
     read_until(&mut poisoned, "GET /evil?").await;
     write(&mut poisoned, "HTTP/1.1 204 OK\r\n\r\n").await;
@@ -160,8 +188,10 @@ async fn unread_body_never_precedes_request_of_another_connection() {
 #[tokio::test]
 async fn half_closed_caller_gets_response_with_many_headers() {
     let (node, listener) = Node::start(1, |_| {}).await;
-    let response =
-        format!("HTTP/1.1 200 OK\r\n{}Content-Length: 1\r\n\r\n", "Set-Cookie: a=b\r\n".repeat(200));
+    let response = format!(
+        "HTTP/1.1 200 OK\r\n{}Content-Length: 1\r\n\r\n",
+        "Set-Cookie: a=b\r\n".repeat(200)
+    );
     for head in ["GET / HTTP/1.0\r\n\r\n", &keep_alive("GET /", "")] {
         let mut client = open(node.address, head).await;
         client.shutdown().await.unwrap();
@@ -179,7 +209,10 @@ async fn rejected_response_counts_as_failure() {
         let client = open(node.address, &request("GET /", "")).await;
         let _server = answer(&listener, &format!("HTTP/1.1 {head}\r\n\r\n")).await;
         assert_eq!(
-            (statuses(&rest(client).await), total(&node.report()).outcomes(true)),
+            (
+                statuses(&rest(client).await),
+                total(&node.report()).outcomes(true)
+            ),
             (vec![502], (1, 1))
         );
     }
@@ -198,7 +231,10 @@ async fn other_protocols_are_reported() {
     .await;
     send(node.address, "\x16\x03\x01").await;
     let report = node.report();
-    assert_eq!((report.not_http.len(), total(&report).outcomes(true)), (1, (1, 1)));
+    assert_eq!(
+        (report.not_http.len(), total(&report).outcomes(true)),
+        (1, (1, 1))
+    );
 }
 
 #[tokio::test]
@@ -209,13 +245,21 @@ async fn method_that_only_expires_is_named() {
     let (mut request, _silent) = channel.accept().await;
     request.body_mut().data().await.unwrap().unwrap();
     skip(60).await;
-    assert_eq!((&*status(response).await, &*channel.node.report().traffic[0].0.method), ("4", "Cart/Slow"));
+    assert_eq!(
+        (
+            &*status(response).await,
+            &*channel.node.report().traffic[0].0.method
+        ),
+        ("4", "Cart/Slow")
+    );
 }
 
 #[tokio::test]
 async fn processed_post_is_repeated_only_under_listed_path() {
-    let (node, listener) =
-        Node::start(9, |it| it.requests.retry = Retry::Paths(vec!["/safe".parse().unwrap()])).await;
+    let (node, listener) = Node::start(9, |it| {
+        it.requests.retry = Retry::Paths(vec!["/safe".parse().unwrap()]);
+    })
+    .await;
     for (response, status) in [("", 502), (UNAVAILABLE, 503)] {
         for (path, retries) in [("/safe/x", 1), ("/safer", 0), ("/safe/../pay", 0)] {
             let client = open(node.address, &request(&format!("POST {path}"), "")).await;
@@ -233,14 +277,18 @@ async fn processed_post_is_repeated_only_under_listed_path() {
 
 #[tokio::test]
 async fn crashing_request_reaches_at_most_two_tasks() {
-    for (retry, crashes) in
-        [(Retry::Never, 1), (Retry::Idempotent, 2), (Retry::Paths(vec![Prefix::default()]), 2)]
-    {
+    for (retry, crashes) in [
+        (Retry::Never, 1),
+        (Retry::Idempotent, 2),
+        (Retry::Paths(vec![Prefix::default()]), 2),
+    ] {
         for refusals in [0, 1] {
             let (node, listener) = Node::start(4, |it| {
                 it.requests.retry = retry.clone();
                 it.backends[0].weight = 100;
-                it.backends[..refusals].iter_mut().for_each(|it| it.address = OUTBOUND.into());
+                it.backends[..refusals]
+                    .iter_mut()
+                    .for_each(|it| it.address = OUTBOUND.into());
             })
             .await;
             let client = open(node.address, &request("GET /", "")).await;
@@ -257,19 +305,35 @@ async fn crashing_request_reaches_at_most_two_tasks() {
 #[tokio::test]
 async fn outage_of_many_tasks_stays_within_retry_budget() {
     let ((node, _), started) = (Node::start(200, |_| {}).await, std::time::Instant::now());
-    let responses =
-        send(node.address, &(keep_alive("POST /", "").repeat(199) + &request("POST /", ""))).await;
-    let (retries, reserve) = (total(&node.report()).retries, 30 * (1 + started.elapsed().as_secs() / 5));
-    assert!(statuses(&responses) == [502; 200] && (50..=40 + reserve).contains(&retries), "{retries}");
+    let responses = send(
+        node.address,
+        &(keep_alive("POST /", "").repeat(199) + &request("POST /", "")),
+    )
+    .await;
+    let (retries, reserve) = (
+        total(&node.report()).retries,
+        30 * (1 + started.elapsed().as_secs() / 5),
+    );
+    assert!(
+        statuses(&responses) == [502; 200] && (50..=40 + reserve).contains(&retries),
+        "{retries}"
+    );
 }
 
 #[tokio::test]
 async fn last_working_task_gets_all_refused_requests() {
-    let (node, listener) =
-        Node::start(3, |it| it.backends[1..].iter_mut().for_each(|it| it.address = OUTBOUND.into())).await;
+    let (node, listener) = Node::start(3, |it| {
+        it.backends[1..]
+            .iter_mut()
+            .for_each(|it| it.address = OUTBOUND.into());
+    })
+    .await;
     let _task = Task::serve(listener);
-    let responses =
-        send(node.address, &(keep_alive("POST /", "").repeat(399) + &request("POST /", ""))).await;
+    let responses = send(
+        node.address,
+        &(keep_alive("POST /", "").repeat(399) + &request("POST /", "")),
+    )
+    .await;
     assert_eq!(statuses(&responses), [200; 400]);
 }
 
@@ -296,8 +360,13 @@ async fn stream_limit_and_goaway_are_not_failures() {
     });
     let (client, connection) = h2::client::handshake(open(node.address, "").await).await.unwrap();
     tokio::spawn(connection);
-    let post =
-        |_| client.clone().send_request(Request::post("http://api/").body(()).unwrap(), true).unwrap().0;
+    let post = |_| {
+        client
+            .clone()
+            .send_request(Request::post("http://api/").body(()).unwrap(), true)
+            .unwrap()
+            .0
+    };
     for response in (0..60).map(post).collect::<Vec<_>>() {
         assert_eq!(soon(response).await.unwrap().status(), 200);
     }
@@ -309,7 +378,10 @@ async fn timeout_covers_neither_upload_nor_download() {
     let (node, listener) = Node::start(1, |it| it.requests.timeout = Some(Duration::from_mins(1))).await;
     let mut stream = open(node.address, &request("POST /", "Content-Length: 1\r\n")).await;
     let (mut server, _) = answer(&listener, "").await;
-    let (hung, _silent) = (open(node.address, &request("GET /", "")).await, answer(&listener, "").await);
+    let (hung, _silent) = (
+        open(node.address, &request("GET /", "")).await,
+        answer(&listener, "").await,
+    );
     skip(61).await;
     assert_eq!(statuses(&rest(hung).await), [504]);
     write(&mut stream, "x").await;
@@ -324,8 +396,10 @@ async fn timeout_covers_neither_upload_nor_download() {
 async fn task_on_which_callers_give_up_is_ejected() {
     let (node, listener) = Node::start(2, |it| it.backends[0].weight = 100).await;
     for _ in 0..5 {
-        let (client, (server, _)) =
-            (open(node.address, &request("GET /", "")).await, answer(&listener, "").await);
+        let (client, (server, _)) = (
+            open(node.address, &request("GET /", "")).await,
+            answer(&listener, "").await,
+        );
         skip(1).await;
         drop(client);
         rest(server).await;
@@ -336,10 +410,14 @@ async fn task_on_which_callers_give_up_is_ejected() {
 #[tokio::test]
 async fn removed_frontend_finishes_requests_and_removed_caller_does_not() {
     let (mut node, listener) = Node::start(1, |_| {}).await;
-    let (first, (mut server, _)) =
-        (open(node.address, &keep_alive("POST /", "")).await, answer(&listener, "").await);
-    let (second, _silent) =
-        (open(node.address, &keep_alive("POST /", "")).await, answer(&listener, "").await);
+    let (first, (mut server, _)) = (
+        open(node.address, &keep_alive("POST /", "")).await,
+        answer(&listener, "").await,
+    );
+    let (second, _silent) = (
+        open(node.address, &keep_alive("POST /", "")).await,
+        answer(&listener, "").await,
+    );
     node.table.frontends.clear();
     node.proxy.configure(node.table.update(None));
     write(&mut server, "HTTP/1.1 204 OK\r\n\r\n").await;
@@ -352,13 +430,25 @@ async fn removed_frontend_finishes_requests_and_removed_caller_does_not() {
 async fn events_omit_query_parameters_and_credentials() {
     let ((node, _), mut subscription) = (Node::start(0, |_| {}).await, None);
     node.proxy.measure(Query::Events, &mut subscription);
-    for target in ["/cart?secret", "/cart;secret", "/cart#secret", "http://ann:secret@api/cart"] {
-        send(node.address, &request(&format!("GET {target}"), "Cookie: secret\r\n")).await;
+    for target in [
+        "/cart?secret",
+        "/cart;secret",
+        "/cart#secret",
+        "http://ann:secret@api/cart",
+    ] {
+        send(
+            node.address,
+            &request(&format!("GET {target}"), "Cookie: secret\r\n"),
+        )
+        .await;
         let Measurements::Events(events) = node.proxy.measure(Query::Events, &mut subscription) else {
             panic!()
         };
         let event = &events.requests[0];
-        assert_eq!((&*event.caller, &*event.path, event.status), ("web.1", "/cart", Some(503)));
+        assert_eq!(
+            (&*event.caller, &*event.path, event.status),
+            ("web.1", "/cart", Some(503))
+        );
     }
 }
 
@@ -368,12 +458,18 @@ async fn retried_call_gets_rest_of_deadline_and_expires() {
     let (response, _body) = channel.call("Cart/Add", "60S");
     assert_eq!(channel.end(14).await["grpc-timeout"], "60S");
     let (retry, _silent) = channel.accept().await;
-    let micros =
-        lossy(retry.headers()["grpc-timeout"].as_bytes()).strip_suffix('u').unwrap().parse().unwrap();
+    let micros = lossy(retry.headers()["grpc-timeout"].as_bytes())
+        .strip_suffix('u')
+        .unwrap()
+        .parse()
+        .unwrap();
     assert!((20_000_000..60_000_000).contains(&micros), "{micros}");
     skip(60).await;
     assert_eq!(status(response).await, "4");
-    assert_eq!(total(&channel.node.report()).grpc, [(GrpcStatus::UNAVAILABLE, 1)].into());
+    assert_eq!(
+        total(&channel.node.report()).grpc,
+        [(GrpcStatus::UNAVAILABLE, 1)].into()
+    );
 }
 
 #[tokio::test]
@@ -388,7 +484,10 @@ async fn stream_ends_with_trailers_cancellation_deadline_or_crash() {
         match code {
             13 => {
                 upload.send_trailers(trailers("sum", 7)).unwrap();
-                assert_eq!(soon(request.body_mut().trailers()).await.unwrap(), Some(trailers("sum", 7)));
+                assert_eq!(
+                    soon(request.body_mut().trailers()).await.unwrap(),
+                    Some(trailers("sum", 7))
+                );
                 download.send_trailers(trailers("grpc-status", 13)).unwrap();
             }
             1 => upload.send_reset(Reason::CANCEL),
@@ -396,7 +495,10 @@ async fn stream_ends_with_trailers_cancellation_deadline_or_crash() {
             _ => channel.server.abort(),
         }
         if code == 1 {
-            assert_eq!(soon(request.body_mut().trailers()).await.unwrap_err().reason(), Some(Reason::CANCEL));
+            assert_eq!(
+                soon(request.body_mut().trailers()).await.unwrap_err().reason(),
+                Some(Reason::CANCEL)
+            );
         } else {
             assert_eq!(
                 soon(response.body_mut().trailers()).await.unwrap().unwrap()["grpc-status"],
@@ -422,7 +524,14 @@ async fn withheld_request_ejects_no_task() {
 async fn header_flood_closes_connection_and_names_caller() {
     let mut channel = Channel::open(|_| {}).await;
     let flood = (0..1500).fold(Request::get("http://api/"), |request, _| request.header("a", "b"));
-    drop(channel.client.send_request(flood.body(()).unwrap(), true).unwrap().0.await);
+    drop(
+        channel
+            .client
+            .send_request(flood.body(()).unwrap(), true)
+            .unwrap()
+            .0
+            .await,
+    );
     assert_eq!(
         (channel.node.proxy.connections(), channel.node.report().limited),
         (0, vec!["web.1".to_owned()])
@@ -432,9 +541,16 @@ async fn header_flood_closes_connection_and_names_caller() {
 #[tokio::test]
 async fn truncated_http2_response_is_not_completed() {
     let mut channel = Channel::open(|_| {}).await;
-    let (response, _) =
-        channel.client.send_request(Request::get("http://api/").body(()).unwrap(), true).unwrap();
-    let mut download = channel.accept().await.1.send_response(Response::new(()), false).unwrap();
+    let (response, _) = channel
+        .client
+        .send_request(Request::get("http://api/").body(()).unwrap(), true)
+        .unwrap();
+    let mut download = channel
+        .accept()
+        .await
+        .1
+        .send_response(Response::new(()), false)
+        .unwrap();
     let mut body = response.await.unwrap().into_body();
     download.send_reset(Reason::NO_ERROR);
     assert!(matches!(soon(body.data()).await, Some(Err(_))));
@@ -444,7 +560,9 @@ async fn truncated_http2_response_is_not_completed() {
 async fn burst_of_calls_shares_connections_and_has_bounded_methods() {
     let mut channel = Channel::open(|_| {}).await;
     for (code, methods) in [(12, 1), (0, METHODS_MAX + 1)] {
-        let calls: Vec<_> = (0..100).map(|index| channel.call(&format!("Cart/M{index}"), "1H")).collect();
+        let calls: Vec<_> = (0..100)
+            .map(|index| channel.call(&format!("Cart/M{index}"), "1H"))
+            .collect();
         for _ in &calls {
             channel.end(code).await;
         }
@@ -453,6 +571,10 @@ async fn burst_of_calls_shares_connections_and_has_bounded_methods() {
         }
         let report = channel.node.report();
         let names: std::collections::BTreeSet<_> = report.traffic.iter().map(|(it, _)| &it.method).collect();
-        assert!(names.len() == methods && total(&report).opened <= 2, "{names:?} {:?}", total(&report));
+        assert!(
+            names.len() == methods && total(&report).opened <= 2,
+            "{names:?} {:?}",
+            total(&report)
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! A gateway, tasks that record what they receive, and clients.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use mesh_proxy::gateway::protocol::{Backend, Certificate, Role, Secret, Service,
 use mesh_proxy::report::{Measurements, Query, Report};
 use mesh_route::{Options, Route, Scheme};
 use mesh_traffic::Counts;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -52,7 +53,14 @@ impl World {
         let ((plain, http), (tls, https)) = (listen(http).await, listen(https).await);
         let (gateway, drain) = (Gateway::new(), Drain::default());
         tokio::spawn(Arc::clone(&gateway).serve(plain, tls, drain.clone()));
-        let mut world = Self { gateway, table: Table::default(), http, https, drain, applied: None };
+        let mut world = Self {
+            gateway,
+            table: Table::default(),
+            http,
+            https,
+            drain,
+            applied: None,
+        };
         world.renew();
         world
     }
@@ -65,20 +73,34 @@ impl World {
     }
 
     pub fn renew(&mut self) {
-        self.certify("*.example.test", mesh_route::Validity { not_after: u64::MAX, is_internal: false });
+        self.certify(
+            "*.example.test",
+            mesh_route::Validity {
+                not_after: u64::MAX,
+                is_internal: false,
+            },
+        );
     }
 
     pub fn certify(&mut self, host: &str, validity: mesh_route::Validity) {
         let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
         let key = Secret(made.signing_key.serialize_pem());
-        self.table
-            .certificates
-            .insert(host.parse().unwrap(), Certificate { chain: made.cert.pem(), key, validity });
+        self.table.certificates.insert(
+            host.parse().unwrap(),
+            Certificate {
+                chain: made.cert.pem(),
+                key,
+                validity,
+            },
+        );
         self.apply();
     }
 
     pub fn apply(&mut self) -> Status {
-        self.gateway.configure(self.table.update(self.applied.replace(self.table.clone()).as_ref()))
+        self.gateway.configure(
+            self.table
+                .update(self.applied.replace(self.table.clone()).as_ref()),
+        )
     }
 
     pub fn edit(&mut self, service: &str, change: impl FnOnce(&mut Service)) -> Status {
@@ -91,9 +113,10 @@ impl World {
         let (host, path) = (host.parse().unwrap(), path.parse().unwrap());
         self.edit(service, |service| {
             service.upstream.backends = vec![backend(task.ip())];
-            service
-                .secrets
-                .insert("users".into(), Secret(format!("ann:{}", bcrypt::hash("secret", 4).unwrap())));
+            service.secrets.insert(
+                "users".into(),
+                Secret(format!("ann:{}", bcrypt::hash("secret", 4).unwrap())),
+            );
             service.routing.routes.push(Route {
                 host,
                 path,
@@ -112,25 +135,37 @@ impl World {
     pub async fn post(&self, path: &str, body: &str) -> String {
         send(
             self.http,
-            &(request(&format!("POST {path}"), &format!("Content-Length: {}\r\n", body.len())) + body),
+            &(request(
+                &format!("POST {path}"),
+                &format!("Content-Length: {}\r\n", body.len()),
+            ) + body),
         )
         .await
     }
 
     /// Connects to `address`, and requires this gateway's current certificate.
     pub async fn tls(&self, address: SocketAddr, host: &str) -> std::io::Result<TlsStream<TcpStream>> {
-        let (mut roots, own) = (rustls::RootCertStore::empty(), &self.table.certificates["*.example.test"]);
-        roots.add(CertificateDer::from_pem_slice(own.chain.as_bytes()).unwrap()).unwrap();
-        let config =
-            Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let (mut roots, own) = (
+            rustls::RootCertStore::empty(),
+            &self.table.certificates["*.example.test"],
+        );
+        roots
+            .add(CertificateDer::from_pem_slice(own.chain.as_bytes()).unwrap())
+            .unwrap();
+        let config = Arc::new(
+            rustls::ClientConfig::builder()
+                .with_root_certificates(roots)
+                .with_no_client_auth(),
+        );
         tokio_rustls::TlsConnector::from(config)
             .connect(host.to_owned().try_into().unwrap(), open(address, "").await)
             .await
     }
 
     pub async fn http2(&self) -> h2::client::SendRequest<Bytes> {
-        let (sender, connection) =
-            h2::client::handshake(self.tls(self.https, HOST).await.unwrap()).await.unwrap();
+        let (sender, connection) = h2::client::handshake(self.tls(self.https, HOST).await.unwrap())
+            .await
+            .unwrap();
         tokio::spawn(connection);
         sender
     }
@@ -146,7 +181,9 @@ impl World {
 }
 
 pub fn report_of(measurements: Measurements) -> Report {
-    let Measurements::Report(report) = measurements else { panic!("{measurements:?}") };
+    let Measurements::Report(report) = measurements else {
+        panic!("{measurements:?}")
+    };
     report
 }
 
@@ -168,7 +205,10 @@ pub fn backend(address: IpAddr) -> Backend {
 }
 
 pub fn protected() -> Options {
-    Options { basic_auth: Some("users".into()), ..Options::default() }
+    Options {
+        basic_auth: Some("users".into()),
+        ..Options::default()
+    }
 }
 
 /// A server that responds with the request's line, headers and body. It responds to `/echo` with a stream of the body.
@@ -191,7 +231,11 @@ impl Task {
             while let Ok((stream, _)) = listener.accept().await {
                 stream.set_nodelay(true).unwrap();
                 let builder = auto::Builder::new(TokioExecutor::new());
-                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service.clone()).into_owned());
+                tokio::spawn(
+                    builder
+                        .serve_connection(TokioIo::new(stream), service.clone())
+                        .into_owned(),
+                );
             }
         });
         Self { address, seen }
@@ -202,7 +246,9 @@ impl Task {
         seen: Arc<Mutex<Vec<String>>>,
     ) -> hyper::Result<Response<BoxBody<Bytes, hyper::Error>>> {
         let (head, body) = request.into_parts();
-        let response = Response::builder().header("content-type", "text/plain").header("etag", "\"1\"");
+        let response = Response::builder()
+            .header("content-type", "text/plain")
+            .header("etag", "\"1\"");
         if head.uri.path() == "/echo" {
             return Ok(response.body(body.boxed()).unwrap());
         }
@@ -219,12 +265,14 @@ impl Task {
             lines.concat(),
             lossy(&body.collect().await?.to_bytes())
         );
-        seen.lock().unwrap().push(text.clone());
-        Ok(response.body(Full::from(text).map_err(|never| match never {}).boxed()).unwrap())
+        seen.lock().push(text.clone());
+        Ok(response
+            .body(Full::from(text).map_err(|never| match never {}).boxed())
+            .unwrap())
     }
 
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.seen.lock().unwrap())
+        std::mem::take(&mut self.seen.lock())
     }
 }
 
@@ -267,7 +315,9 @@ pub async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> Str
     let mut bytes = Vec::new();
     while !bytes.ends_with(end.as_bytes()) {
         bytes.push(
-            soon(stream.read_u8()).await.unwrap_or_else(|error| panic!("{error} after {:?}", lossy(&bytes))),
+            soon(stream.read_u8())
+                .await
+                .unwrap_or_else(|error| panic!("{error} after {:?}", lossy(&bytes))),
         );
     }
     lossy(&bytes)
@@ -294,7 +344,10 @@ pub async fn skip(seconds: u64) {
 
 /// Returns the status of each response in `text`.
 pub fn statuses(text: &str) -> Vec<u16> {
-    text.split("HTTP/1.").skip(1).filter_map(|rest| rest.get(2..5)?.parse().ok()).collect()
+    text.split("HTTP/1.")
+        .skip(1)
+        .filter_map(|rest| rest.get(2..5)?.parse().ok())
+        .collect()
 }
 
 #[track_caller]

@@ -21,7 +21,10 @@ impl Server {
     pub async fn start(command: &str, config: &str) -> Self {
         let (directory, address) = (tempfile::tempdir().unwrap(), listen("127.0.0.1:0").await.1);
         let command = command.replace("PORT", &address.port().to_string());
-        let (file, words) = (directory.path().join("config.yml"), command.split(' ').collect::<Vec<_>>());
+        let (file, words) = (
+            directory.path().join("config.yml"),
+            command.split(' ').collect::<Vec<_>>(),
+        );
         std::fs::write(&file, config.replace("PORT", &address.port().to_string())).unwrap();
         let child = Command::new(words[0])
             .args(&words[1..])
@@ -36,7 +39,10 @@ impl Server {
             }
         })
         .await;
-        Self { address, _resources: (child, directory) }
+        Self {
+            address,
+            _resources: (child, directory),
+        }
     }
 }
 
@@ -57,7 +63,11 @@ pub async fn traefik(task: SocketAddr) -> Server {
           services:
             web: {{loadBalancer: {{servers: [url: 'http://{task}']}}}}"
     );
-    let server = Server::start(&format!("{cache}/mesh/tools/traefik/bin/traefik {options}"), &config).await;
+    let server = Server::start(
+        &format!("{cache}/mesh/tools/traefik/bin/traefik {options}"),
+        &config,
+    )
+    .await;
     soon(async {
         while statuses(&send(server.address, "GET / HTTP/1.0\r\nHost: ready\r\n\r\n").await) != [418] {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -77,8 +87,10 @@ pub async fn haproxy(mode: &str, server: &str) -> Server {
 #[ignore = "needs HAProxy"]
 async fn gateway_reads_proxy_protocol_from_haproxy() {
     let (mut world, _task) = World::with_task(Options::default()).await;
-    (world.table.settings.trusted_proxies, world.table.settings.proxy_protocol) =
-        (vec!["127.0.0.9/32".parse().unwrap()], true);
+    (
+        world.table.settings.trusted_proxies,
+        world.table.settings.proxy_protocol,
+    ) = (vec!["127.0.0.9/32".parse().unwrap()], true);
     world.apply();
     for version in ["send-proxy", "send-proxy-v2"] {
         let balancer = haproxy("tcp", &format!("{} source 127.0.0.9 {version}", world.https)).await;
@@ -92,14 +104,34 @@ async fn gateway_reads_proxy_protocol_from_haproxy() {
 #[ignore = "needs Python's gRPC library"]
 async fn gateway_carries_all_kinds_of_grpc_call() {
     const PROGRAM: &str = include_str!("grpc_calls.py");
-    let (mut world, server) = (World::new().await, Server::start("/usr/bin/python3", PROGRAM).await);
-    world.route("web", HOST, server.address, Options { compress: true, ..Options::default() });
-    let arguments =
-        ["-c", PROGRAM, &world.https.to_string(), &world.table.certificates["*.example.test"].chain];
+    let (mut world, server) = (
+        World::new().await,
+        Server::start("/usr/bin/python3", PROGRAM).await,
+    );
+    world.route(
+        "web",
+        HOST,
+        server.address,
+        Options {
+            compress: true,
+            ..Options::default()
+        },
+    );
+    let arguments = [
+        "-c",
+        PROGRAM,
+        &world.https.to_string(),
+        &world.table.certificates["*.example.test"].chain,
+    ];
     assert!(
-        soon(Command::new("/usr/bin/python3").args(arguments).kill_on_drop(true).status())
-            .await
-            .unwrap()
-            .success()
+        soon(
+            Command::new("/usr/bin/python3")
+                .args(arguments)
+                .kill_on_drop(true)
+                .status()
+        )
+        .await
+        .unwrap()
+        .success()
     );
 }

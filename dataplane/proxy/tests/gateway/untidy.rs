@@ -25,7 +25,10 @@ const HARMLESS: &[(&str, &str)] = &[
     ("200 OK|Content-Length : 4||body", "body"),
     ("200 OK|Content-Length: 4|Content-Length: 4||body", "||body"),
     ("200 OK|Content-Length: 04||body|", "||body"),
-    ("200 OK|Content-Length: 1|Transfer-Encoding: Chunked||4 |body|0||", "body"),
+    (
+        "200 OK|Content-Length: 1|Transfer-Encoding: Chunked||4 |body|0||",
+        "body",
+    ),
     ("204 OK|Content-Length: 4||body", ""),
     ("304 OK|Transfer-Encoding: chunked||0||", ""),
 ];
@@ -35,7 +38,9 @@ async fn both_proxies() -> ([SocketAddr; 2], TcpListener, World) {
     let (node, listener) = Node::start(1, |it| it.requests.retry = mesh_route::Retry::Never).await;
     let mut world = World::new().await;
     world.route("web", HOST, listener.local_addr().unwrap(), Options::default());
-    world.edit("web", |web| web.upstream.requests.retry = mesh_route::Retry::Never);
+    world.edit("web", |web| {
+        web.upstream.requests.retry = mesh_route::Retry::Never;
+    });
     ([world.http, node.address], listener, world)
 }
 
@@ -47,7 +52,9 @@ async fn http2(proxy: SocketAddr) -> SendRequest<Bytes> {
 
 /// Responds to one request, closes the connection and returns the request.
 async fn reply(task: &TcpListener, response: &str) -> String {
-    let response = response.replace('|', "\r\n").replacen('\n', "\nConnection: close\r\n", 1);
+    let response = response
+        .replace('|', "\r\n")
+        .replacen('\n', "\nConnection: close\r\n", 1);
     answer(task, &format!("HTTP/1.1 {response}")).await.1
 }
 
@@ -89,7 +96,9 @@ async fn untidy_responses_satisfy_strict_http2_client() {
     for (response, _) in HARMLESS {
         let arguments =
             format!("-sS --noproxy * --http2-prior-knowledge -w %{{http_code}} -H Host:{HOST} {gateway}");
-        let curl = tokio::process::Command::new("curl").args(arguments.split(' ')).output();
+        let curl = tokio::process::Command::new("curl")
+            .args(arguments.split(' '))
+            .output();
         let output = tokio::join!(soon(curl), reply(&task, response)).0.unwrap();
         assert!(
             output.status.success() && lossy(&output.stdout).ends_with(&response[..3]),
@@ -110,10 +119,19 @@ async fn untidy_framing_stays_unambiguous() {
             ("Content-Length: 1|Transfer-Encoding : chunked", 200),
             ("Content-Length: 1|Transfer-Encoding\x0b: chunked", 200),
         ] {
-            let seen =
-                fetch(proxy, &task, "GET", &format!("200 OK|{headers}||1|x|0||HTTP/1.1 201 OK||")).await;
+            let seen = fetch(
+                proxy,
+                &task,
+                "GET",
+                &format!("200 OK|{headers}||1|x|0||HTTP/1.1 201 OK||"),
+            )
+            .await;
             assert_eq!(statuses(&seen), [status], "{headers}");
-            assert_ne!(seen.contains("Content-Length"), seen.contains("Transfer-Encoding"), "{seen}");
+            assert_ne!(
+                seen.contains("Content-Length"),
+                seen.contains("Transfer-Encoding"),
+                "{seen}"
+            );
         }
         for header in ["A : 1\r\n", "A: 1\r\n 2\r\n", "A B: 1\r\n"] {
             assert_eq!(statuses(&send(proxy, &request("GET /", header)).await), [400]);
@@ -134,10 +152,16 @@ async fn header_names_keep_their_spelling() {
 #[tokio::test]
 async fn client_cannot_respell_headers_of_gateway() {
     let ([gateway, _], task, mut world) = both_proxies().await;
-    world.edit("web", |web| web.routing.routes[0].options.request_headers = vec![("x-a".into(), "1".into())]);
+    world.edit("web", |web| {
+        web.routing.routes[0].options.request_headers = vec![("x-a".into(), "1".into())];
+    });
     for (sent, body, expected) in [
         ("content-length: 1\r\n", "x", "Content-Length: 1"),
-        ("transfer-encoding: chunked\r\n", "1\r\nx\r\n0\r\n\r\n", "Transfer-Encoding: chunked"),
+        (
+            "transfer-encoding: chunked\r\n",
+            "1\r\nx\r\n0\r\n\r\n",
+            "Transfer-Encoding: chunked",
+        ),
         ("x-forwarded-for: 1\r\n", "", "X-Forwarded-For: 127.0.0.1"),
         ("x-a: 2\r\n", "", "X-A: 1"),
     ] {
@@ -152,7 +176,11 @@ async fn tag_of_compressed_response_works_in_conditions() {
     world.edit("web", |web| web.routing.routes[0].options.compress = true);
     for own in ["\"1\"", "W/\"1\"", "1"] {
         let client = open(gateway, &request("GET /", "Accept-Encoding: gzip\r\n")).await;
-        reply(&task, &format!("200 OK|Content-Type: text/plain|ETag: {own}||body")).await;
+        reply(
+            &task,
+            &format!("200 OK|Content-Type: text/plain|ETag: {own}||body"),
+        )
+        .await;
         let page = rest(client).await;
         let tag = page.lines().find_map(|line| line.strip_prefix("ETag: ")).unwrap();
         for (name, expected) in [("If-Match", own), ("If-None-Match", own), ("If-Range", tag)] {
@@ -170,10 +198,20 @@ async fn tag_of_compressed_response_works_in_conditions() {
 async fn forward_auth_passes_renewed_cookies() {
     let (_, task, mut world) = both_proxies().await;
     let port = task.local_addr().unwrap().port();
-    let auth = ForwardAuth { service: "web".into(), port, path: "/check".into(), headers: Vec::new() };
-    world.edit("web", |web| web.routing.routes[0].options.forward_auth = Some(auth));
+    let auth = ForwardAuth {
+        service: "web".into(),
+        port,
+        path: "/check".into(),
+        headers: Vec::new(),
+    };
+    world.edit("web", |web| {
+        web.routing.routes[0].options.forward_auth = Some(auth);
+    });
     for (response, part) in [
-        ("200 OK|CDN-Cache-Control: public|Set-Cookie: a=||", "b=2\r\nSet-Cookie: a=\r"),
+        (
+            "200 OK|CDN-Cache-Control: public|Set-Cookie: a=||",
+            "b=2\r\nSet-Cookie: a=\r",
+        ),
         ("broken", " 502 "),
     ] {
         let client = open(world.http, &request("GET /", "")).await;
@@ -199,7 +237,9 @@ async fn waiting_uploads_do_not_starve_running_upload() {
     let responses: Vec<_> = (0..12).map(upload).collect();
     for _ in &responses {
         let (mut worker, _) = answer(&task, "").await;
-        soon(copy(&mut (&mut worker).take(body.len() as u64), &mut sink())).await.unwrap();
+        soon(copy(&mut (&mut worker).take(body.len() as u64), &mut sink()))
+            .await
+            .unwrap();
         write(&mut worker, "HTTP/1.0 204 OK\r\n\r\n").await;
     }
     for response in responses {
@@ -212,8 +252,11 @@ async fn early_response_to_unread_upload_reaches_client() {
     let (proxies, task, _world) = both_proxies().await;
     let body = vec![0; 4 << 20];
     for proxy in proxies.repeat(25) {
-        let mut client =
-            open(proxy, &request("POST /", &format!("Content-Length: {}\r\n", body.len()))).await;
+        let mut client = open(
+            proxy,
+            &request("POST /", &format!("Content-Length: {}\r\n", body.len())),
+        )
+        .await;
         let (mut reader, mut writer) = client.split();
         let (_, _, head) = tokio::join!(
             soon(writer.write_all(&body)),

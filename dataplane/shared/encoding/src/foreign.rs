@@ -86,7 +86,8 @@ impl<T: Owned> Foreign for Arc<T> {
 impl<K: Owned + Ord + Clone, V: Owned + Clone> Foreign for OrdMap<K, V> {
     fn encode_to<W: Write>(&self, encoder: &mut Encoder<W>) -> Result<(), Error<W::Error>> {
         encoder.map(self.len() as u64)?;
-        self.iter().try_for_each(|(key, value)| encoder.encode(key)?.encode(value)?.ok())
+        self.iter()
+            .try_for_each(|(key, value)| encoder.encode(key)?.encode(value)?.ok())
     }
 
     fn decode_from(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
@@ -150,9 +151,17 @@ mod tests {
     #[test]
     fn decoding_accepts_non_utf8_path_and_rejects_invalid_subnet() {
         let path = Some(OsStr::from_bytes(b"\xff").into());
-        let sample = Sample { routes: vec!["10.0.0.0/8".parse().unwrap()], path };
+        let sample = Sample {
+            routes: vec!["10.0.0.0/8".parse().unwrap()],
+            path,
+        };
         assert_eq!(crate::decode(&crate::encode(&sample)), Ok(sample));
         let too_long = crate::encode(&([(std::net::IpAddr::from([10, 0, 0, 0]), 33_u8)],));
-        assert!(crate::decode::<Sample>(&too_long).unwrap_err().to_string().contains("prefix length"));
+        assert!(
+            crate::decode::<Sample>(&too_long)
+                .unwrap_err()
+                .to_string()
+                .contains("prefix length")
+        );
     }
 }

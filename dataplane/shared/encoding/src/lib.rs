@@ -165,22 +165,41 @@ mod tests {
 
     #[test]
     fn unused_new_fields_do_not_change_the_encoding() {
-        let bytes = encode(&Old { name: "web".to_owned(), limit: None });
-        let new = New { name: "web".to_owned(), ..New::default() };
+        let bytes = encode(&Old {
+            name: "web".to_owned(),
+            limit: None,
+        });
+        let new = New {
+            name: "web".to_owned(),
+            ..New::default()
+        };
         assert_eq!((encode(&new), encoded_len(&new)), (bytes.clone(), bytes.len()));
         assert_eq!(decode(&bytes), Ok(new));
     }
 
     #[test]
     fn newest_field_in_use_determines_required_version() {
-        for (priority, mode, version) in
-            [(0, None, 4), (7, None, 5), (0, Some(Mode::Plain), 6), (7, Some(Mode::Strict), 7)]
-        {
-            let new = New { priority, mode, ..New::default() };
+        for (priority, mode, version) in [
+            (0, None, 4),
+            (7, None, 5),
+            (0, Some(Mode::Plain), 6),
+            (7, Some(Mode::Strict), 7),
+        ] {
+            let new = New {
+                priority,
+                mode,
+                ..New::default()
+            };
             let bytes = encode(&[&new]);
             assert_eq!(required_version(&bytes), Ok(version));
             assert_eq!(decode(&bytes), Ok([new]));
-            assert_eq!(decode(&bytes), Ok([Old { name: String::new(), limit: None }]));
+            assert_eq!(
+                decode(&bytes),
+                Ok([Old {
+                    name: String::new(),
+                    limit: None
+                }])
+            );
         }
     }
 
@@ -193,9 +212,18 @@ mod tests {
 
     #[test]
     fn truncated_and_trailing_bytes_are_rejected() {
-        let bytes = encode(&Old { name: "web".to_owned(), limit: Some(1) });
-        assert!(matches!(decode::<Old>(&bytes[..3]), Err(DecodeError::Malformed(_))));
+        let bytes = encode(&Old {
+            name: "web".to_owned(),
+            limit: Some(1),
+        });
+        assert!(matches!(
+            decode::<Old>(&bytes[..3]),
+            Err(DecodeError::Malformed(_))
+        ));
         assert!(required_version(&bytes[..3]).is_err());
-        assert_eq!(decode::<Old>(&[&bytes[..], &[0]].concat()), Err(DecodeError::TrailingBytes { count: 1 }));
+        assert_eq!(
+            decode::<Old>(&[&bytes[..], &[0]].concat()),
+            Err(DecodeError::TrailingBytes { count: 1 })
+        );
     }
 }

@@ -80,7 +80,10 @@ unsafe extern "C" fn __wrap_getaddrinfo(
         }
     }
     // Without a name, `getaddrinfo` returns the loopback addresses, but it then requires a service.
-    look_up(ptr::null(), if service.is_null() { c"0".as_ptr() } else { service })
+    look_up(
+        ptr::null(),
+        if service.is_null() { c"0".as_ptr() } else { service },
+    )
 }
 
 fn is_in_hosts_file(name: &str) -> bool {
@@ -98,8 +101,14 @@ mod tests {
     #[test]
     fn subdomain_of_localhost_resolves_to_loopback() {
         super::use_built_in_services();
-        let found: Vec<_> = ("registry.mesh.localhost", 5000).to_socket_addrs().unwrap().collect();
+        let found: Vec<_> = ("registry.mesh.localhost", 5000)
+            .to_socket_addrs()
+            .unwrap()
+            .collect();
         assert!(found.contains(&([127, 0, 0, 1], 5000).into()), "{found:?}");
-        assert!(found.iter().all(|address| address.ip().is_loopback()), "{found:?}");
+        assert!(
+            found.iter().all(|address| address.ip().is_loopback()),
+            "{found:?}"
+        );
     }
 }

@@ -8,7 +8,8 @@ pub fn is_localhost(name: &str) -> bool {
 
 /// Compares two host names, ignoring case and a final dot.
 pub fn is_same_name(left: &str, right: &str) -> bool {
-    left.trim_end_matches('.').eq_ignore_ascii_case(right.trim_end_matches('.'))
+    left.trim_end_matches('.')
+        .eq_ignore_ascii_case(right.trim_end_matches('.'))
 }
 
 /// Returns whether `hosts`, the text of a hosts(5) file, has an address for `name`.

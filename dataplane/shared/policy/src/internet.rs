@@ -1,4 +1,4 @@
-//! The addresses that the egress rule `internet` allows.
+//! The addresses that the egress rule `internet` allows, and those of private clients.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -26,10 +26,12 @@ const EXCLUDED: [Ipv4Net; 14] = [
 /// The global unicast addresses of IPv6 (RFC 4291 section 2.4).
 const GLOBAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0), 3);
 
+const DOCUMENTATION: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0), 32);
+
 /// The parts of [`GLOBAL`] for documentation, and those that can tunnel to a private IPv4 address (Teredo and 6to4).
 const EXCLUDED_IPV6: [Ipv6Net; 3] = [
     Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0, 0, 0, 0, 0, 0, 0), 32),
-    Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0), 32),
+    DOCUMENTATION,
     Ipv6Net::new_assert(Ipv6Addr::new(0x2002, 0, 0, 0, 0, 0, 0, 0), 16),
 ];
 
@@ -54,6 +56,24 @@ pub fn public_subnets() -> Vec<IpNet> {
         .collect()
 }
 
+/// Returns the subnets of private and loopback clients: those that no router on the internet forwards.
+pub fn private_subnets() -> impl Iterator<Item = IpNet> {
+    let ipv6 = [
+        (Ipv6Addr::LOCALHOST, 128),
+        (first_segment(0xfc00), 7),
+        (first_segment(0xfe80), 10),
+    ];
+    let ipv6 = ipv6
+        .map(|(address, bits)| Ipv6Net::new_assert(address, bits))
+        .into_iter()
+        .chain([DOCUMENTATION]);
+    EXCLUDED.into_iter().map(IpNet::V4).chain(ipv6.map(IpNet::V6))
+}
+
+const fn first_segment(segment: u16) -> Ipv6Addr {
+    Ipv6Addr::new(segment, 0, 0, 0, 0, 0, 0, 0)
+}
+
 fn without(whole: IpNet, excluded: &[IpNet]) -> Vec<IpNet> {
     let (mut rest, mut pending) = (Vec::new(), vec![whole]);
     while let Some(subnet) = pending.pop() {
@@ -72,7 +92,13 @@ mod tests {
 
     #[test]
     fn every_address_is_either_public_or_excluded() {
-        let ipv4 = |subnet| if let IpNet::V4(subnet) = subnet { Some(subnet) } else { None };
+        let ipv4 = |subnet| {
+            if let IpNet::V4(subnet) = subnet {
+                Some(subnet)
+            } else {
+                None
+            }
+        };
         let mut all: Vec<_> = public_subnets().into_iter().filter_map(ipv4).collect();
         all.extend(EXCLUDED);
         all.sort_unstable();
@@ -87,9 +113,15 @@ mod tests {
     #[test]
     fn private_ipv4_address_is_not_public_in_any_ipv6_form() {
         let is_public = |text: &str| {
-            public_subnets().iter().any(|it| it.contains(&text.parse::<std::net::IpAddr>().unwrap()))
+            public_subnets()
+                .iter()
+                .any(|it| it.contains(&text.parse::<std::net::IpAddr>().unwrap()))
         };
-        assert!(["2606:4700::1111", "2001:4860::8888", "64:ff9b::1.1.1.1"].into_iter().all(is_public));
+        assert!(
+            ["2606:4700::1111", "2001:4860::8888", "64:ff9b::1.1.1.1"]
+                .into_iter()
+                .all(is_public)
+        );
         let private = [
             "64:ff9b::10.0.0.1",
             "::ffff:1.1.1.1",

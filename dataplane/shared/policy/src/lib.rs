@@ -1,6 +1,6 @@
 //! The rules of network policy: their syntax, and the keys under which the eBPF programs look them up.
 //!
-//! The managers parse a service's labels into a [`Policy`] (`control/core/src/policy.rs`) and send it to the nodes. The
+//! The managers parse a service's labels into a [`Policy`] (`control/core/src/features/policy.rs`) and send it to the nodes. The
 //! dataplane writes it to a BPF map (`dataplane/src/policy.rs`). `docs/concepts/network-policy.md` describes the rules
 //! for users.
 //!
@@ -28,12 +28,15 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-pub use internet::public_subnets;
+pub use internet::{private_subnets, public_subnets};
 pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, RuleErrorKind, parse};
 pub use verdict::{PolicyCount, Verdict};
 
 /// The identity of the HTTP gateways. It is not a valid service name, and no wildcard matches it.
 pub const GATEWAY: &str = "@gateway";
+
+/// The name of [`Policy::of_databases`]. It is not a valid service name.
+pub const DATABASES: &str = "@databases";
 
 /// Maximum number of different ports in [`Policy::of_routes`].
 pub const ROUTED_PORTS_MAX: usize = 2 * RANGES_PER_PEER_MAX;
@@ -96,14 +99,45 @@ impl Policy {
     pub fn of_routes(service: u128, ports: impl IntoIterator<Item = u16>) -> Self {
         let rule = |port| Rule {
             peer: Peer::Service(GATEWAY.to_owned()),
-            ports: Some(Ports { first: port, last: port, udp: false }),
+            ports: Some(Ports {
+                first: port,
+                last: port,
+                udp: false,
+            }),
         };
         let rules = Arc::new(BTreeSet::from_iter(ports).into_iter().map(rule).collect());
         let id = u64::try_from(service % (1 << 62)).unwrap_or_default() | 1 << 62;
         Self {
             id,
             service: GATEWAY.to_owned(),
-            lists: vec![RuleList { label: Label::Allow, rules, audit: false }],
+            lists: vec![RuleList {
+                label: Label::Allow,
+                rules,
+                audit: false,
+            }],
+        }
+    }
+
+    /// Returns the policy of the published ports of databases, which admits only private clients and the addresses of
+    /// `nodes`. Its ID starts with the bits 001.
+    pub fn of_databases(nodes: impl IntoIterator<Item = IpAddr>) -> Self {
+        let public = nodes
+            .into_iter()
+            .filter(|node| !private_subnets().any(|subnet| subnet.contains(node)));
+        let subnets: BTreeSet<_> = private_subnets().chain(public.map(IpNet::from)).collect();
+        let rules = subnets.into_iter().map(|subnet| Rule {
+            peer: Peer::Subnet(subnet),
+            ports: None,
+        });
+        let list = RuleList {
+            label: Label::Clients,
+            rules: Arc::new(rules.collect()),
+            audit: false,
+        };
+        Self {
+            id: 1 << 61,
+            service: DATABASES.to_owned(),
+            lists: vec![list],
         }
     }
 
@@ -135,6 +169,29 @@ pub struct Rule {
     /// The allowed ports, or `None` for all ports and protocols.
     #[n(1)]
     pub ports: Option<Ports>,
+}
+
+impl Rule {
+    /// Returns whether this egress rule allows everything that `other` allows.
+    pub fn covers(&self, other: &Self) -> bool {
+        let has_ports = self.ports.is_none_or(|own| {
+            other
+                .ports
+                .is_some_and(|it| own.contains(it.first, it.udp) && own.contains(it.last, it.udp))
+        });
+        let has_peer = match (&self.peer, &other.peer) {
+            (Peer::Subnet(own), Peer::Subnet(subnet)) => own.contains(subnet),
+            (Peer::Internet, Peer::Subnet(subnet)) => public_subnets().iter().any(|it| it.contains(subnet)),
+            (Peer::Subdomains(own), Peer::Domain(name) | Peer::Subdomains(name))
+                if name.ends_with(&format!(".{own}")) =>
+            {
+                true
+            }
+            (own, Peer::Domain(_) | Peer::Subdomains(_) | Peer::Internet) if own.is_open_ended() => true,
+            (own, peer) => own == peer,
+        };
+        has_ports && has_peer
+    }
 }
 
 /// An inclusive range of TCP or UDP ports.
@@ -205,8 +262,10 @@ impl Peer {
             Self::Internet => ([0; 64], bits(64)),
             Self::Domain(name) => (domain_key(name.rsplit('.').map(str::as_bytes)), bits(64)),
             Self::Subdomains(name) => {
-                let (mut key, length) =
-                    (domain_key(name.rsplit_terminator('.').map(str::as_bytes)), labels(name));
+                let (mut key, length) = (
+                    domain_key(name.rsplit_terminator('.').map(str::as_bytes)),
+                    labels(name),
+                );
                 if let Some(next) = key.get_mut(length * 8) {
                     *next = PRESENT;
                 }
@@ -220,7 +279,9 @@ impl Peer {
 /// highest bit of its first byte set unless the name is [`GATEWAY`].
 pub fn service_key(name: &str) -> [u8; 64] {
     let mut key = [0; 64];
-    key.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte);
+    key.iter_mut()
+        .zip(name.bytes())
+        .for_each(|(slot, byte)| *slot = byte);
     key[0] |= if name == GATEWAY { 0 } else { PRESENT };
     key
 }
@@ -264,7 +325,9 @@ impl fmt::Display for Peer {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(Ports { first, last, udp }) = self.ports else { return self.peer.fmt(f) };
+        let Some(Ports { first, last, udp }) = self.ports else {
+            return self.peer.fmt(f);
+        };
         match &self.peer {
             peer @ Peer::Subnet(IpNet::V6(_)) => write!(f, "[{peer}]:{first}"),
             peer => write!(f, "{peer}:{first}"),

@@ -73,7 +73,11 @@ pub fn parse(label: Label, text: &str, stack: &str) -> Result<Vec<Rule>, RuleErr
     }
     let mut by_peer = BTreeMap::<Peer, Vec<Option<Ports>>>::new();
     for (position, text) in (1..).zip(text.split(',').map(str::trim)) {
-        let error = |reason| RuleError { position, text: text.chars().take(64).collect(), reason };
+        let error = |reason| RuleError {
+            position,
+            text: text.chars().take(64).collect(),
+            reason,
+        };
         let rule = rule(label, text, stack).map_err(error)?;
         let ranges = by_peer.entry(rule.peer.clone()).or_default();
         if ranges.contains(&rule.ports) {
@@ -102,8 +106,10 @@ fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, RuleErrorKind> {
         Some((peer, rest)) => (peer, Some(ports(rest)?)),
         None => (text, None),
     };
-    let is_numeric =
-        peer.contains(':') || peer.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'/'));
+    let is_numeric = peer.contains(':')
+        || peer
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'/'));
     let peer = match label {
         Label::Allow => service(peer, stack)?,
         Label::Egress if peer.eq_ignore_ascii_case(INTERNET) => Peer::Internet,
@@ -127,16 +133,20 @@ fn ports(text: &str) -> Result<Ports, RuleErrorKind> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     match (first.parse(), last.parse(), protocol) {
-        (Ok(first @ 1..), Ok(last), "tcp" | "udp") if first <= last => {
-            Ok(Ports { first, last, udp: protocol == "udp" })
-        }
+        (Ok(first @ 1..), Ok(last), "tcp" | "udp") if first <= last => Ok(Ports {
+            first,
+            last,
+            udp: protocol == "udp",
+        }),
         _ => Err(RuleErrorKind::Port),
     }
 }
 
 fn is_name(text: &str) -> bool {
     text.len() <= NAME_MAX
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 fn service(text: &str, stack: &str) -> Result<Peer, RuleErrorKind> {
@@ -186,20 +196,33 @@ mod tests {
 
     fn shown(label: Label, text: &str, stack: &str) -> String {
         let rules = parse(label, text, stack).unwrap();
-        rules.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        rules
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
     fn rules_are_normalised() {
         let allow = "app:5432/tcp, app:5432,*:9000-9010/udp , /other";
-        assert_eq!(shown(Label::Allow, allow, "shop"), "/shop_app:5432 /shop_*:9000-9010/udp /other");
+        assert_eq!(
+            shown(Label::Allow, allow, "shop"),
+            "/shop_app:5432 /shop_*:9000-9010/udp /other"
+        );
         assert_eq!(shown(Label::Allow, "app,*", ""), "/app /*");
-        assert_eq!(shown(Label::Clients, "10.0.0.0/8:443,192.0.2.1/32", ""), "10.0.0.0/8:443 192.0.2.1");
+        assert_eq!(
+            shown(Label::Clients, "10.0.0.0/8:443,192.0.2.1/32", ""),
+            "10.0.0.0/8:443 192.0.2.1"
+        );
         assert_eq!(
             shown(Label::Egress, "API.example.com.:443,*.Example.org,*", ""),
             "api.example.com:443 *.example.org *"
         );
-        assert_eq!(shown(Label::Egress, "Internet:443, internet.:443", ""), "internet:443 internet.:443");
+        assert_eq!(
+            shown(Label::Egress, "Internet:443, internet.:443", ""),
+            "internet:443 internet.:443"
+        );
         assert_eq!(shown(Label::Egress, " none ", ""), "");
         let ipv6 = "[2001:DB8::/32]:53/udp, [2001:db8::1], ::/0, [2001:db8::2/128]:1-2";
         assert_eq!(
@@ -219,9 +242,17 @@ mod tests {
             (Label::Allow, "a,b*c", "invalid service name"),
             (Label::Allow, "a,:80", "invalid service name"),
             (Label::Allow, "a,10.0.0.0/8", "mesh.clients"),
-            (Label::Clients, "192.0.2.1,10.1.0.0/8", "use 10.0.0.0/8 or 10.1.0.0"),
+            (
+                Label::Clients,
+                "192.0.2.1,10.1.0.0/8",
+                "use 10.0.0.0/8 or 10.1.0.0",
+            ),
             (Label::Clients, "192.0.2.1,example.com", "invalid address"),
-            (Label::Clients, "192.0.2.1,2001:db8::/32:443", "[2001:db8::/32]:443"),
+            (
+                Label::Clients,
+                "192.0.2.1,2001:db8::/32:443",
+                "[2001:db8::/32]:443",
+            ),
             (Label::Clients, "192.0.2.1,[2001:db8::1]443", "invalid port"),
             (Label::Clients, "192.0.2.1,::ffff:10.0.0.1", "usual form"),
             (Label::Allow, "a,2001:db8::1", "mesh.clients"),
@@ -231,7 +262,10 @@ mod tests {
             (Label::Egress, "a,*.1.2.3.4.5.6.7.com", "fewer than 8"),
         ] {
             let error = parse(label, text, "shop").unwrap_err();
-            assert!(error.position == 2 && error.reason.to_string().contains(reason), "{text}: {error}");
+            assert!(
+                error.position == 2 && error.reason.to_string().contains(reason),
+                "{text}: {error}"
+            );
         }
     }
 
@@ -239,7 +273,10 @@ mod tests {
     fn number_of_rules_is_limited() {
         let list = |rule: fn(usize) -> String| (1..2000).map(rule).collect::<Vec<_>>().join(",");
         let position = |text: String| parse(Label::Allow, &text, "").unwrap_err().position;
-        assert_eq!(position(list(|port| format!("a:{port}"))), RANGES_PER_PEER_MAX + 1);
+        assert_eq!(
+            position(list(|port| format!("a:{port}"))),
+            RANGES_PER_PEER_MAX + 1
+        );
         assert_eq!(position(list(|number| format!("a{number}"))), RULES_MAX + 1);
     }
 
@@ -255,8 +292,13 @@ mod tests {
             service("web", "web") && service("web*", "web") && service("web*", "web2") && service("*", "a")
         );
         assert!(!service("web", "web2") && !service("web*", "we") && !matches(Label::Allow, "*", [0; 64]));
-        let domain =
-            |rule, name: &str| matches(Label::Egress, rule, domain_key(name.rsplit('.').map(str::as_bytes)));
+        let domain = |rule, name: &str| {
+            matches(
+                Label::Egress,
+                rule,
+                domain_key(name.rsplit('.').map(str::as_bytes)),
+            )
+        };
         assert!(domain("a.com", "A.com") && domain("*.a.com", "x.y.a.com") && domain("*", "com"));
         assert!(!domain("a.com", "x.a.com") && !domain("*.a.com", "a.com") && !domain("*.a.com", "x.ba.com"));
         let deep = "a.b.c.d.e.f.g.h.i.j";

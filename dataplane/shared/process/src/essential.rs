@@ -51,7 +51,10 @@ impl Drop for Guard {
 pub async fn guarded<F: Future>(name: &'static str, work: F) -> F::Output {
     static PANIC_IN: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("MESH_PANIC_IN").ok());
     let _guard = Guard(name);
-    assert!(PANIC_IN.as_deref() != Some(name), "panic injected by MESH_PANIC_IN");
+    assert!(
+        PANIC_IN.as_deref() != Some(name),
+        "panic injected by MESH_PANIC_IN"
+    );
     work.await
 }
 
@@ -130,7 +133,11 @@ mod tests {
             ("request panics", 0),
         ] {
             let mut child = Command::new(std::env::current_exe().unwrap());
-            let output = child.arg("only_failure_of_essential_task").env(CASE, case).output().unwrap();
+            let output = child
+                .arg("only_failure_of_essential_task")
+                .env(CASE, case)
+                .output()
+                .unwrap();
             assert_eq!(output.status.code(), Some(status), "{case}");
         }
     }

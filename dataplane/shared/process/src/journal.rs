@@ -12,7 +12,9 @@ const STREAM: &str = "JOURNAL_STREAM";
 /// is needed because a process inherits the variable even if its output is redirected.
 fn stream() -> Option<String> {
     let stderr = fstat(io::stderr()).ok()?;
-    std::env::var(STREAM).ok().filter(|stream| *stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
+    std::env::var(STREAM)
+        .ok()
+        .filter(|stream| *stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
 }
 
 /// Returns whether this process's standard error is connected to the journal.

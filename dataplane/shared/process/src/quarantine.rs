@@ -11,7 +11,10 @@ use std::path::Path;
 /// Does nothing if `path` does not exist, because another thread may have moved it. Fails if the rename fails.
 pub fn move_aside(path: &Path, problem: &dyn Display) -> io::Result<()> {
     let name = |number: u32| path.with_added_extension(format!("corrupt-{number}"));
-    let kept = (1..=u32::MAX).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0));
+    let kept = (1..=u32::MAX)
+        .map(name)
+        .find(|name| !name.exists())
+        .unwrap_or_else(|| name(0));
     match fs::rename(path, &kept) {
         Ok(()) => {
             tracing::error!(path = %path.display(), kept = %kept.display(), "moved corrupt state aside: {problem}");

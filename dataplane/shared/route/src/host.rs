@@ -25,7 +25,9 @@ impl Host {
 
     /// Returns the wildcard that covers this host, or `None` if the host has only one label.
     pub fn wildcard(&self) -> Option<Self> {
-        self.0.split_once('.').map(|(_, parent)| Self(["*.", parent].concat()))
+        self.0
+            .split_once('.')
+            .map(|(_, parent)| Self(["*.", parent].concat()))
     }
 }
 
@@ -38,11 +40,19 @@ impl FromStr for Host {
         let is_label = |label: &str| {
             (1..64).contains(&label.len())
                 && label.trim_matches('-') == label
-                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+                && label
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
-        let is_address = name.rsplit('.').take(1).flat_map(str::bytes).all(|byte| byte.is_ascii_digit());
+        let is_address = name
+            .rsplit('.')
+            .take(1)
+            .flat_map(str::bytes)
+            .all(|byte| byte.is_ascii_digit());
         let is_valid = text.len() <= 253 && name.split('.').all(is_label) && !is_address;
-        is_valid.then(|| Self(text.to_ascii_lowercase())).ok_or(SyntaxError::Host)
+        is_valid
+            .then(|| Self(text.to_ascii_lowercase()))
+            .ok_or(SyntaxError::Host)
     }
 }
 

@@ -59,7 +59,9 @@ impl Routing {
 
     /// Returns the names of the secrets for basic authentication. A name can appear twice.
     pub fn password_secrets(&self) -> impl Iterator<Item = &String> {
-        self.routes.iter().filter_map(|route| route.options.basic_auth.as_ref())
+        self.routes
+            .iter()
+            .filter_map(|route| route.options.basic_auth.as_ref())
     }
 
     /// Returns the TCP ports of the service's tasks that the gateway may connect to. A port can appear twice.
@@ -121,7 +123,10 @@ pub fn policy_verdict(list: &RuleList, client: IpAddr, port: u16) -> Verdict {
         Peer::Subnet(subnet) if subnet.contains(&client.to_canonical()) => Some(subnet.prefix_len()),
         _ => None,
     };
-    let of_port = list.rules.iter().filter(|rule| rule.ports.is_none_or(|ports| ports.contains(port, false)));
+    let of_port = list
+        .rules
+        .iter()
+        .filter(|rule| rule.ports.is_none_or(|ports| ports.contains(port, false)));
     match of_port.filter_map(|rule| Some((length(rule)?, rule))).max() {
         Some((_, rule)) => Verdict::Allowed(rule.clone()),
         None if list.audit => Verdict::Audited,

@@ -31,7 +31,11 @@ impl Prefix {
     /// Returns `path` without this prefix, or `None` if the prefix does not match. The result starts with a slash.
     pub fn strip<'a>(&self, path: &'a str) -> Option<&'a str> {
         let rest = path.strip_prefix(&self.0)?;
-        if rest.is_empty() { Some("/") } else { rest.starts_with('/').then_some(rest) }
+        if rest.is_empty() {
+            Some("/")
+        } else {
+            rest.starts_with('/').then_some(rest)
+        }
     }
 
     /// Returns whether any server could read `path` as being under this prefix.
@@ -109,7 +113,11 @@ impl FromStr for RequestPath {
             path.push('/');
         }
         let decoded = percent_decode_str(&path).decode_utf8_lossy();
-        if decoded.split(SEPARATORS).map(lenient_name).any(|it| matches!(it, "." | "..")) {
+        if decoded
+            .split(SEPARATORS)
+            .map(lenient_name)
+            .any(|it| matches!(it, "." | ".."))
+        {
             Err(AmbiguousPath)
         } else {
             Ok(Self(path))
@@ -123,8 +131,9 @@ fn is_unreserved(byte: u8) -> bool {
 
 fn decode_unreserved(mut text: &str, output: &mut String) -> Option<()> {
     while let Some(start) = text.find('%') {
-        let escape =
-            text.get(start..start + 3).filter(|it| it.bytes().skip(1).all(|it| it.is_ascii_hexdigit()))?;
+        let escape = text
+            .get(start..start + 3)
+            .filter(|it| it.bytes().skip(1).all(|it| it.is_ascii_hexdigit()))?;
         output.push_str(&text[..start]);
         match percent_decode_str(escape).next()? {
             byte if is_unreserved(byte) => output.push(byte.into()),
@@ -137,5 +146,9 @@ fn decode_unreserved(mut text: &str, output: &mut String) -> Option<()> {
 }
 
 fn lenient_name(segment: &str) -> &str {
-    segment.split([';', '\0', '?', '#']).next().unwrap_or_default().trim()
+    segment
+        .split([';', '\0', '?', '#'])
+        .next()
+        .unwrap_or_default()
+        .trim()
 }

@@ -12,7 +12,9 @@ pub fn select<'a, T>(
     describe: impl Fn(&'a T) -> (&'a str, &'a Route),
 ) -> Result<Option<&'a T>, AmbiguousPath> {
     let path = path.as_str();
-    let matching = candidates.clone().filter_map(|it| Some((it, describe(it).1.path.strip(path)?)));
+    let matching = candidates
+        .clone()
+        .filter_map(|it| Some((it, describe(it).1.path.strip(path)?)));
     let Some((best, rest)) = matching.max_by_key(|(it, _)| describe(it).1.precedence()) else {
         return Ok(None);
     };
@@ -36,7 +38,11 @@ pub fn select<'a, T>(
         };
         has_other_rules(other, route) && (outranks() || is_respelled() || is_uncovered())
     };
-    if candidates.map(&describe).any(is_bypassed) { Err(AmbiguousPath) } else { Ok(Some(best)) }
+    if candidates.map(&describe).any(is_bypassed) {
+        Err(AmbiguousPath)
+    } else {
+        Ok(Some(best))
+    }
 }
 
 /// Returns whether `route` restricts access in a way that `selected` does not.

@@ -48,13 +48,21 @@ impl FromStr for Users {
                 return Err(UsersError::Duplicate { line });
             }
         }
-        if users.is_empty() { Err(UsersError::Empty) } else { Ok(Self(users)) }
+        if users.is_empty() {
+            Err(UsersError::Empty)
+        } else {
+            Ok(Self(users))
+        }
     }
 }
 
 fn is_bcrypt(hash: &str) -> bool {
-    let ["", "2a" | "2b" | "2y", cost, rest] = hash.split('$').collect::<Vec<_>>()[..] else { return false };
+    let ["", "2a" | "2b" | "2y", cost, rest] = hash.split('$').collect::<Vec<_>>()[..] else {
+        return false;
+    };
     (cost.len(), rest.len()) == (2, 53)
         && cost.parse().is_ok_and(|cost| (4..=COST_MAX).contains(&cost))
-        && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./".contains(&byte))
+        && rest
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"./".contains(&byte))
 }

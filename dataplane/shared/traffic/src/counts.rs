@@ -133,7 +133,8 @@ impl Counts {
         let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
         self.responses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
         self.latency_micros = self.latency_micros.saturating_add(micros.into());
-        self.latency.add_bucket(latency_bucket(micros).try_into().unwrap_or(u8::MAX), 1);
+        self.latency
+            .add_bucket(latency_bucket(micros).try_into().unwrap_or(u8::MAX), 1);
     }
 
     /// Completes the counts of a proxy. A proxy balances each request, so a request is as independent as a connection.
@@ -175,7 +176,10 @@ impl Counts {
         let unopened = self.unopened();
         let (total, failed) = if is_http {
             let unanswered = sum([self.aborted, self.abandoned]);
-            (sum([self.response_count(), unanswered]), sum([self.responses[4], unanswered]))
+            (
+                sum([self.response_count(), unanswered]),
+                sum([self.responses[4], unanswered]),
+            )
         } else {
             // A reset connection may have been opened in an earlier period, so count at least one attempt per reset.
             (self.opened.max(self.reset), self.reset)
@@ -191,7 +195,11 @@ pub struct Histogram(#[n(0)] Vec<(u8, u64)>);
 impl Histogram {
     /// Merges `other` into this histogram. The buckets of `other` may be unsorted. Out-of-range buckets are ignored.
     fn add(&mut self, other: &Self) {
-        for (bucket, count) in other.0.iter().filter(|(bucket, _)| usize::from(*bucket) < OCTAVES * STEPS) {
+        for (bucket, count) in other
+            .0
+            .iter()
+            .filter(|(bucket, _)| usize::from(*bucket) < OCTAVES * STEPS)
+        {
             self.add_bucket(*bucket, *count);
         }
     }
@@ -204,8 +212,17 @@ impl Histogram {
     }
 
     fn since(&self, old: &Self) -> Self {
-        let before = |bucket| old.0.binary_search_by_key(bucket, |(own, _)| *own).map_or(0, |at| old.0[at].1);
-        Self(self.0.iter().map(|(bucket, count)| (*bucket, count.saturating_sub(before(bucket)))).collect())
+        let before = |bucket| {
+            old.0
+                .binary_search_by_key(bucket, |(own, _)| *own)
+                .map_or(0, |at| old.0[at].1)
+        };
+        Self(
+            self.0
+                .iter()
+                .map(|(bucket, count)| (*bucket, count.saturating_sub(before(bucket))))
+                .collect(),
+        )
     }
 
     /// Returns the number of values.
@@ -216,13 +233,19 @@ impl Histogram {
     /// Returns the number of values below `micros`. The result is exact if `micros` is a power of two.
     pub fn count_below(&self, micros: u64) -> u64 {
         let is_below = |bucket: u8| bucket_start(usize::from(bucket) + 1) <= micros;
-        sum(self.0.iter().filter(|(bucket, _)| is_below(*bucket)).map(|(_, count)| *count))
+        sum(self
+            .0
+            .iter()
+            .filter(|(bucket, _)| is_below(*bucket))
+            .map(|(_, count)| *count))
     }
 
     /// Returns the latency at the given percentile, in microseconds, or `None` if the histogram is empty. The result is
     /// the midpoint of a bucket, so its error is at most 6.25% for latencies within the histogram's logarithmic range.
     pub fn percentile(&self, percent: u8) -> Option<u64> {
-        let rank = (u128::from(self.count()) * u128::from(percent)).div_ceil(100).max(1);
+        let rank = (u128::from(self.count()) * u128::from(percent))
+            .div_ceil(100)
+            .max(1);
         let mut seen = 0;
         let (bucket, _) = self.0.iter().find(|(_, count)| {
             seen += u128::from(*count);
@@ -248,7 +271,10 @@ mod tests {
     fn latency_percentile_error_is_at_most_seven_percent() {
         for micros in (20..60_000_000).step_by(9_973) {
             let found = with_latencies(&[(micros, 1)]).latency.percentile(50).unwrap();
-            assert!(found.abs_diff(micros.into()) * 100 <= u64::from(micros) * 7, "{micros}: {found}");
+            assert!(
+                found.abs_diff(micros.into()) * 100 <= u64::from(micros) * 7,
+                "{micros}: {found}"
+            );
         }
         let mut counts = with_latencies(&[(50_000, 1)]);
         counts.add(&with_latencies(&[(1_000, 98), (50_000, 1)]));
@@ -256,7 +282,10 @@ mod tests {
             [50, 98, 99].map(|percent| counts.latency.percentile(percent).unwrap()),
             [992, 992, 51_200]
         );
-        assert_eq!([512, 1024, 65_536].map(|micros| counts.latency.count_below(micros)), [0, 98, 100]);
+        assert_eq!(
+            [512, 1024, 65_536].map(|micros| counts.latency.count_below(micros)),
+            [0, 98, 100]
+        );
         assert_eq!(Histogram::default().percentile(50), None);
     }
 
@@ -270,7 +299,10 @@ mod tests {
             responses: [0, 80, 5, 7, 4],
             ..Counts::default()
         };
-        assert_eq!([true, false].map(|is_http| counts.outcomes(is_http)), [(100, 8), (10, 3)]);
+        assert_eq!(
+            [true, false].map(|is_http| counts.outcomes(is_http)),
+            [(100, 8), (10, 3)]
+        );
     }
 
     #[test]
@@ -280,8 +312,14 @@ mod tests {
             latency: Histogram(vec![(255, 1), (9, u64::MAX)]),
             ..Counts::default()
         };
-        let mut total = Counts { refused: 1, ..Counts::default() };
+        let mut total = Counts {
+            refused: 1,
+            ..Counts::default()
+        };
         (0..2).for_each(|_| total.add(&hostile));
-        assert_eq!((total.outcomes(true), total.latency.percentile(99)), ((u64::MAX, u64::MAX), Some(38)));
+        assert_eq!(
+            (total.outcomes(true), total.latency.percentile(99)),
+            ((u64::MAX, u64::MAX), Some(38))
+        );
     }
 }

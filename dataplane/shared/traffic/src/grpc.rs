@@ -46,7 +46,11 @@ impl GrpcStatus {
     /// Replaces an undefined code with [`Self::UNKNOWN`], as gRPC's clients do.
     #[must_use]
     pub fn defined(self) -> Self {
-        if usize::from(self.0) < CODES.len() { self } else { Self::UNKNOWN }
+        if usize::from(self.0) < CODES.len() {
+            self
+        } else {
+            Self::UNKNOWN
+        }
     }
 
     pub fn name(self) -> &'static str {

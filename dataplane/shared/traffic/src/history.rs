@@ -100,22 +100,32 @@ impl Series {
     /// Drops periods older than `HISTORY_SECS`, and merges periods older than a minute into one-minute periods.
     fn compact(&mut self, now: u64) {
         for (start, counts) in std::mem::take(&mut self.periods) {
-            let start =
-                if start + MINUTE_SECS + RECENT_SECS <= now { start - start % MINUTE_SECS } else { start };
+            let start = if start + MINUTE_SECS + RECENT_SECS <= now {
+                start - start % MINUTE_SECS
+            } else {
+                start
+            };
             match self.periods.back_mut() {
                 Some((previous, sum)) if *previous == start => sum.add(&counts),
                 _ if start + HISTORY_SECS + MINUTE_SECS <= now => {}
                 _ => self.periods.push_back((start, counts)),
             }
         }
-        self.versions.retain(|_, (changed, _)| *changed + HISTORY_SECS > now);
+        self.versions
+            .retain(|_, (changed, _)| *changed + HISTORY_SECS > now);
     }
 }
 
 impl History {
     /// Creates an empty history that begins at `now`.
     pub fn new(now: u64) -> Self {
-        Self { started: now, edges: BTreeMap::new(), gauges: Vec::new(), dropped: 0, dropped_until: 0 }
+        Self {
+            started: now,
+            edges: BTreeMap::new(),
+            gauges: Vec::new(),
+            dropped: 0,
+            dropped_until: 0,
+        }
     }
 
     /// Replaces the numbers of open and waiting connections that the reports include.
@@ -124,12 +134,23 @@ impl History {
     }
 
     /// Adds the traffic in `sample` at the time `now`.
-    pub fn record(&mut self, now: u64, Sample { edge, version, client, counts }: Sample) {
+    pub fn record(
+        &mut self,
+        now: u64,
+        Sample {
+            edge,
+            version,
+            client,
+            counts,
+        }: Sample,
+    ) {
         if !self.edges.contains_key(&edge) && !self.make_space(&edge, &counts) {
             return;
         }
-        let series =
-            self.edges.entry(edge).or_insert_with(|| Series { first_seen: now, ..Series::default() });
+        let series = self.edges.entry(edge).or_insert_with(|| Series {
+            first_seen: now,
+            ..Series::default()
+        });
         series.last_seen = now;
         series.total.add(&counts);
         if version != 0 {
@@ -155,17 +176,30 @@ impl History {
             other.caller == edge.caller && Series::limit(other, &series.total) == limit
         };
         let victim = if limit.is_some_and(|limit| self.edges.iter().filter(is_rival).count() >= limit) {
-            self.edges.iter().filter(is_rival).min_by_key(|(_, series)| series.last_seen)
+            self.edges
+                .iter()
+                .filter(is_rival)
+                .min_by_key(|(_, series)| series.last_seen)
         } else if self.edges.len() >= EDGES_MAX {
             let mut sizes = BTreeMap::<&Party, usize>::new();
-            self.edges.keys().for_each(|edge| *sizes.entry(&edge.caller).or_default() += 1);
-            let largest = sizes.into_iter().max_by_key(|(_, size)| *size).map(|(caller, _)| caller);
-            let own = self.edges.iter().filter(|(edge, _)| Some(&edge.caller) == largest);
+            self.edges
+                .keys()
+                .for_each(|edge| *sizes.entry(&edge.caller).or_default() += 1);
+            let largest = sizes
+                .into_iter()
+                .max_by_key(|(_, size)| *size)
+                .map(|(caller, _)| caller);
+            let own = self
+                .edges
+                .iter()
+                .filter(|(edge, _)| Some(&edge.caller) == largest);
             own.min_by_key(|(edge, series)| (series.total.is_answered(edge.udp), series.last_seen))
         } else {
             return true;
         };
-        let Some((victim, series)) = victim else { return true };
+        let Some((victim, series)) = victim else {
+            return true;
+        };
         let (was_answered, last_seen) = (series.total.is_answered(victim.udp), series.last_seen);
         let victim = victim.clone();
         if was_answered && !counts.is_answered(edge.udp) {
@@ -184,13 +218,25 @@ impl History {
     pub fn report(&self, now: u64, window: Option<u64>, wanted: impl Fn(&Edge) -> bool) -> Report {
         let from = window.map_or(0, |window| {
             let from = now.saturating_sub(window.min(HISTORY_SECS));
-            from - from % if window <= MINUTE_SECS { RECENT_SECS } else { MINUTE_SECS }
+            from - from
+                % if window <= MINUTE_SECS {
+                    RECENT_SECS
+                } else {
+                    MINUTE_SECS
+                }
         });
-        let edges = self.edges.iter().filter(|(edge, series)| series.last_seen >= from && wanted(edge));
+        let edges = self
+            .edges
+            .iter()
+            .filter(|(edge, series)| series.last_seen >= from && wanted(edge));
         let edges = edges.map(|(edge, series)| {
             let mut counts = Counts::default();
             if window.is_some() {
-                series.periods.iter().filter(|(start, _)| *start >= from).for_each(|(_, it)| counts.add(it));
+                series
+                    .periods
+                    .iter()
+                    .filter(|(start, _)| *start >= from)
+                    .for_each(|(_, it)| counts.add(it));
             } else {
                 counts.add(&series.total);
             }
@@ -219,7 +265,11 @@ impl History {
         }
         Report {
             observed_secs: now.saturating_sub(self.started),
-            dropped: if self.dropped_until >= from { self.dropped } else { 0 },
+            dropped: if self.dropped_until >= from {
+                self.dropped
+            } else {
+                0
+            },
             edges: edges.into_values().collect(),
         }
     }
@@ -228,7 +278,13 @@ impl History {
     /// traffic are omitted. HTTP/1 edges are summed separately from other edges, so the key is `(minute_start,
     /// is_http)`.
     pub fn minutes(&self, now: u64, wanted: impl Fn(&Edge) -> bool) -> BTreeMap<(u64, bool), Counts> {
-        Self::sum_by_minute(now, self.edges.iter().filter(|(edge, _)| wanted(edge)).map(|(_, series)| series))
+        Self::sum_by_minute(
+            now,
+            self.edges
+                .iter()
+                .filter(|(edge, _)| wanted(edge))
+                .map(|(_, series)| series),
+        )
     }
 
     /// Returns [`Self::minutes`] for one edge, without visiting the others.
@@ -242,7 +298,11 @@ impl History {
     ) -> BTreeMap<(u64, bool), Counts> {
         let mut minutes = BTreeMap::<_, Counts>::new();
         for series in all {
-            for (start, counts) in series.periods.iter().filter(|(start, _)| start + HISTORY_SECS > now) {
+            for (start, counts) in series
+                .periods
+                .iter()
+                .filter(|(start, _)| start + HISTORY_SECS > now)
+            {
                 let key = (start - start % MINUTE_SECS, series.total.is_http());
                 minutes.entry(key).or_default().add(counts);
             }
@@ -253,15 +313,30 @@ impl History {
     /// Returns the totals of the edges that had traffic in the last `window` seconds. Each caller's oldest edge comes
     /// first, then each caller's second oldest, and so on. If the list is truncated, no caller crowds out the others.
     pub fn totals(&self, now: u64, window: u64) -> Vec<(Edge, Counts)> {
-        let mut active: Vec<_> = self.edges.iter().filter(|(_, it)| it.last_seen + window > now).collect();
+        let mut active: Vec<_> = self
+            .edges
+            .iter()
+            .filter(|(_, it)| it.last_seen + window > now)
+            .collect();
         active.sort_by_key(|(_, series)| series.first_seen);
         let mut ranks = BTreeMap::<&Party, usize>::new();
         let mut ranked: Vec<_> = active
             .into_iter()
-            .map(|it| (*ranks.entry(&it.0.caller).and_modify(|rank| *rank += 1).or_default(), it))
+            .map(|it| {
+                (
+                    *ranks
+                        .entry(&it.0.caller)
+                        .and_modify(|rank| *rank += 1)
+                        .or_default(),
+                    it,
+                )
+            })
             .collect();
         ranked.sort_by_key(|(rank, _)| *rank);
-        ranked.into_iter().map(|(_, (edge, series))| (edge.clone(), series.total.clone())).collect()
+        ranked
+            .into_iter()
+            .map(|(_, (edge, series))| (edge.clone(), series.total.clone()))
+            .collect()
     }
 
     /// Returns the total traffic of each edge whose target is in `services`, broken down by the target's spec version.
@@ -270,16 +345,31 @@ impl History {
         let is_wanted = |edge: &Edge| services.iter().any(|name| edge.target.service() == Some(name));
         let edges = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
         let reports = edges.flat_map(|(edge, series)| {
-            series.versions.iter().map(|((version, client), (_, counts))| VersionReport {
-                edge: edge.clone(),
-                version: *version,
-                client: *client,
-                counts: counts.clone(),
-            })
+            series
+                .versions
+                .iter()
+                .map(|((version, client), (_, counts))| VersionReport {
+                    edge: edge.clone(),
+                    version: *version,
+                    client: *client,
+                    counts: counts.clone(),
+                })
         });
         let gauges = self.gauges.iter().filter(|it| is_wanted(&it.edge)).cloned();
         gauges
-            .map(|Sample { edge, version, client, counts }| VersionReport { edge, version, client, counts })
+            .map(
+                |Sample {
+                     edge,
+                     version,
+                     client,
+                     counts,
+                 }| VersionReport {
+                    edge,
+                    version,
+                    client,
+                    counts,
+                },
+            )
             .chain(reports)
             .collect()
     }
@@ -293,7 +383,12 @@ mod tests {
 
     fn sample(caller: &str, target: Party, port: u16, counts: Counts) -> Sample {
         Sample {
-            edge: Edge { caller: Party::Service(caller.to_owned()), target, port, udp: false },
+            edge: Edge {
+                caller: Party::Service(caller.to_owned()),
+                target,
+                port,
+                udp: false,
+            },
             version: 1,
             client: 0,
             counts,
@@ -301,7 +396,15 @@ mod tests {
     }
 
     fn opened(caller: &str, port: u16) -> Sample {
-        sample(caller, Party::Service("db".to_owned()), port, Counts { opened: 1, ..Counts::default() })
+        sample(
+            caller,
+            Party::Service("db".to_owned()),
+            port,
+            Counts {
+                opened: 1,
+                ..Counts::default()
+            },
+        )
     }
 
     #[test]
@@ -317,7 +420,11 @@ mod tests {
         assert_eq!(first, ["nightly", "greedy", "late"]);
         let dropped = |now, window| history.report(now, window, |_| true).dropped;
         assert_eq!(
-            [dropped(START + 2, Some(60)), dropped(START + 99, Some(60)), dropped(START + 99, None)],
+            [
+                dropped(START + 2, Some(60)),
+                dropped(START + 99, Some(60)),
+                dropped(START + 99, None)
+            ],
             [106, 0, 106]
         );
     }
@@ -342,13 +449,22 @@ mod tests {
         let mut history = History::new(START);
         history.record(START, opened("backup", 5432));
         let later = START + 2 * HISTORY_SECS;
-        assert_eq!(history.minutes(START + 70, |_| true).into_keys().collect::<Vec<_>>(), [(START, false)]);
+        assert_eq!(
+            history
+                .minutes(START + 70, |_| true)
+                .into_keys()
+                .collect::<Vec<_>>(),
+            [(START, false)]
+        );
         assert_eq!(history.report(START + 70, Some(60), |_| true).edges, []);
         assert!(
             history.minutes(later, |_| true).is_empty() && history.totals(later, HISTORY_SECS).is_empty()
         );
         let report = history.report(later, None, |_| true);
-        assert_eq!((report.observed_secs, report.edges[0].counts.opened), (2 * HISTORY_SECS, 1));
+        assert_eq!(
+            (report.observed_secs, report.edges[0].counts.opened),
+            (2 * HISTORY_SECS, 1)
+        );
     }
 
     #[test]
@@ -356,8 +472,14 @@ mod tests {
         let mut history = History::new(START);
         history.record(START, opened("scanner", 5432));
         for port in 1..5000 {
-            let refused = Counts { refused: 1, ..Counts::default() };
-            history.record(START + 9, sample("scanner", Party::Service("web".to_owned()), port, refused));
+            let refused = Counts {
+                refused: 1,
+                ..Counts::default()
+            };
+            history.record(
+                START + 9,
+                sample("scanner", Party::Service("web".to_owned()), port, refused),
+            );
             let site = Party::External(format!("site{port}.example"));
             history.record(START + 9, sample("scanner", site, 443, opened("", 0).counts));
         }
@@ -368,10 +490,18 @@ mod tests {
     #[test]
     fn methods_are_bounded_per_service() {
         let mut history = History::new(START);
-        for (service, index) in [("quiet", 0)].into_iter().chain((0..500).map(|index| ("busy", index))) {
+        for (service, index) in [("quiet", 0)]
+            .into_iter()
+            .chain((0..500).map(|index| ("busy", index)))
+        {
             history.record(
                 START,
-                sample(service, Party::Method(format!("a.B/C{index}")), 0, opened("", 0).counts),
+                sample(
+                    service,
+                    Party::Method(format!("a.B/C{index}")),
+                    0,
+                    opened("", 0).counts,
+                ),
             );
         }
         assert_eq!(history.edges.len(), 1 + METHODS_MAX);
@@ -381,10 +511,19 @@ mod tests {
     fn full_history_prefers_answered_edges_and_counts_evictions() {
         let mut history = History::new(START);
         (1..=4097).for_each(|port| history.record(START + u64::from(port), opened("app", port)));
-        let refused = Sample { counts: Counts { refused: 1, ..Counts::default() }, ..opened("scanner", 1) };
+        let refused = Sample {
+            counts: Counts {
+                refused: 1,
+                ..Counts::default()
+            },
+            ..opened("scanner", 1)
+        };
         history.record(START + 5000, refused);
         let report = history.report(START + 5000, None, |_| true);
-        assert_eq!((report.edges.len(), report.dropped, report.edges[0].edge.port), (EDGES_MAX, 1, 2));
+        assert_eq!(
+            (report.edges.len(), report.dropped, report.edges[0].edge.port),
+            (EDGES_MAX, 1, 2)
+        );
         assert!(report.edges.iter().all(|edge| edge.counts.opened == 1));
     }
 }

@@ -98,12 +98,18 @@ impl Party {
             Self::Outside | Self::Container | Self::Other => return true,
         };
         (1..=NAME_MAX).contains(&name.len())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
     }
 
     /// Returns the service name, or `None` if this party is not a service.
     pub fn service(&self) -> Option<&str> {
-        if let Self::Service(name) = self { Some(name) } else { None }
+        if let Self::Service(name) = self {
+            Some(name)
+        } else {
+            None
+        }
     }
 }
 

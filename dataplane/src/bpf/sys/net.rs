@@ -16,10 +16,15 @@ const ETHTOOL_STXCSUM: u32 = 0x17;
 /// the file is closed, unless `persist` is set. The file is non-blocking. Each frame starts with a `virtio_net_hdr` and
 /// may be a TSO frame without checksums (`Documentation/networking/tuntap.rst`).
 pub fn open_tap(name: &str, persist: bool) -> io::Result<File> {
-    let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
     let mut request = request(name);
-    request.ifr_ifru.ifru_flags =
-        (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR).try_into().map_err(io::Error::other)?;
+    request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR)
+        .try_into()
+        .map_err(io::Error::other)?;
     let offloads =
         libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN);
     // SAFETY: `TUNSETIFF` takes a pointer to an `ifreq`, and `request` outlives the call. The other two ioctls take
@@ -28,7 +33,11 @@ pub fn open_tap(name: &str, persist: bool) -> io::Result<File> {
         Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request))?;
         Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, offloads))?;
         if persist {
-            Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(true)))?;
+            Error::result(libc::ioctl(
+                file.as_raw_fd(),
+                libc::TUNSETPERSIST,
+                libc::c_ulong::from(true),
+            ))?;
         }
     }
     // The device drops frames until the kernel has noticed its carrier. Since Linux 6.8, this query forces that.
@@ -55,7 +64,11 @@ fn ethtool(name: &str, command: u32, value: u32) -> io::Result<u32> {
 fn request(name: &str) -> libc::ifreq {
     // SAFETY: an all-zero `ifreq` is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, byte) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {
+    for (to, byte) in request
+        .ifr_name
+        .iter_mut()
+        .zip(name.bytes().take(libc::IFNAMSIZ - 1))
+    {
         *to = libc::c_char::from_ne_bytes([byte]);
     }
     request
@@ -65,7 +78,14 @@ fn request(name: &str) -> libc::ifreq {
 pub fn disable_udp_checksum(socket: &impl AsFd) -> io::Result<()> {
     let (socket, on) = (socket.as_fd().as_raw_fd(), 1_i32);
     // SAFETY: `on` is four bytes long and outlives the call.
-    let result =
-        unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, (&raw const on).cast(), 4) };
+    let result = unsafe {
+        libc::setsockopt(
+            socket,
+            libc::SOL_SOCKET,
+            libc::SO_NO_CHECK,
+            (&raw const on).cast(),
+            4,
+        )
+    };
     Ok(Error::result(result).map(drop)?)
 }

@@ -1,6 +1,6 @@
 //! A bounded log in which a busy owner displaces its own entries first.
 //!
-//! The rule is that of `mesh_core::fair_log::FairLog`. This log evicts in batches and allocates nothing for an entry,
+//! The rule is that of `mesh_core::store::fair_log::FairLog`. This log evicts in batches and allocates nothing for an entry,
 //! because it receives two entries for every connection.
 
 /// An entry of a [`Log`].

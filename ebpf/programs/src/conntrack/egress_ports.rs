@@ -32,7 +32,9 @@ extern "C" fn propose_egress_port(
     attempt: u32,
 ) -> i32 {
     // SAFETY: the only caller, `propose`, passes references.
-    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 0 };
+    let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     // On the first attempt, `flow` still has the task's original source port. Check whether a UDP flow may keep that
     // port.
     let keeps_port = attempt == 0 && key.protocol == UDP && is_available(Skb(skb), key.protocol, flow, true);
@@ -43,7 +45,13 @@ extern "C" fn propose_egress_port(
         } else {
             retry_port(task, attempt, random())
         };
-        store!(flow, rewrite = Tuple { sport: Be16::new(port), ..flow.get().rewrite });
+        store!(
+            flow,
+            rewrite = Tuple {
+                sport: Be16::new(port),
+                ..flow.get().rewrite
+            }
+        );
         if key.protocol != ICMP && !is_available(Skb(skb), key.protocol, flow, false) {
             return 0;
         }
@@ -75,13 +83,20 @@ fn is_available(skb: Skb, protocol: u8, flow: &Shared<Flow>, is_original: bool) 
     if port == config.data_path_port || port.get() == PROBE_PORT {
         return false;
     }
-    let published = PublishedKey { address: config.data_path_addr, port, protocol, reserved: 0 };
+    let published = PublishedKey {
+        address: config.data_path_addr,
+        port,
+        protocol,
+        reserved: 0,
+    };
     let is_allowed = match PUBLISHED_PORTS.lookup(published) {
         Some(frontend) => {
             is_original
                 && frontend.is_public()
                 && frontend.target_port == port
-                && ENDPOINTS_BY_ID.lookup(flow.get().backend).is_some_and(|task| task.serves_port(frontend))
+                && ENDPOINTS_BY_ID
+                    .lookup(flow.get().backend)
+                    .is_some_and(|task| task.serves_port(frontend))
         }
         None => !is_original,
     };

@@ -24,9 +24,17 @@ pub fn join_flow(packet: &Packet, is_reversed: bool) -> Result<(), DropReason> {
 #[inline(never)]
 extern "C" fn compare_ends(header: *const Header, is_reversed: u32) -> i32 {
     // SAFETY: the only caller, `join_flow`, passes a reference.
-    let (Some(header), Some(addresses)) = (unsafe { header.as_ref() }, ipv6::addresses()) else { return 1 };
-    let tuple = if is_reversed == 0 { header.tuple } else { header.tuple.reversed() };
-    let Some(flow) = find(&FlowKey::new(header.vni, tuple, header.protocol)) else { return 0 };
+    let (Some(header), Some(addresses)) = (unsafe { header.as_ref() }, ipv6::addresses()) else {
+        return 1;
+    };
+    let tuple = if is_reversed == 0 {
+        header.tuple
+    } else {
+        header.tuple.reversed()
+    };
+    let Some(flow) = find(&FlowKey::new(header.vni, tuple, header.protocol)) else {
+        return 0;
+    };
     let ends = ends(flow);
     let is_end = |known: &Shared<Known>| {
         !is_handle(known.get().short) || full(known).equals(&ends.outside) || full(known).equals(&ends.node)
@@ -58,8 +66,15 @@ pub fn set_ends(key: &FlowKey, flow: &Shared<Flow>) {
 #[inline(never)]
 extern "C" fn store_ends(flow: *const Shared<Flow>) -> i32 {
     // SAFETY: the only caller, `set_ends`, passes a reference.
-    let (Some(flow), Some(addresses)) = (unsafe { flow.as_ref() }, ipv6::addresses()) else { return 1 };
-    let Addresses { source, destination, node, .. } = addresses;
+    let (Some(flow), Some(addresses)) = (unsafe { flow.as_ref() }, ipv6::addresses()) else {
+        return 1;
+    };
+    let Addresses {
+        source,
+        destination,
+        node,
+        ..
+    } = addresses;
     let is_egress = flow.get().kind == Kind::Egress as u8;
     // SAFETY: the pointer comes from `flow`, and no reference to the value inside `flow` exists.
     let ends = unsafe { &mut (*flow.as_ptr()).ends };

@@ -92,10 +92,17 @@ pub fn task_fast_path(skb: Skb) -> Option<Verdict> {
 #[inline(always)]
 pub fn uplink_fast_path(skb: Skb) -> Option<Verdict> {
     let Some((vni, node)) = tunnel::read(skb) else {
-        return Some(apply(skb, find::<0>(skb, uplink_origin(skb.ifindex()), Be32::ZERO)?));
+        return Some(apply(
+            skb,
+            find::<0>(skb, uplink_origin(skb.ifindex()), Be32::ZERO)?,
+        ));
     };
     let flow = find::<INNER>(skb, tunnel_origin(vni), node)?;
-    if tunnel::decapsulate(skb, || ends_at_socket(flow) != 0) { Some(apply(skb, flow)) } else { None }
+    if tunnel::decapsulate(skb, || ends_at_socket(flow) != 0) {
+        Some(apply(skb, flow))
+    } else {
+        None
+    }
 }
 
 /// Returns 1 if the cached TCP flow leads to a local task that has replied from a socket since the last SYN, and so does
@@ -104,11 +111,22 @@ pub fn uplink_fast_path(skb: Skb) -> Option<Verdict> {
 #[inline(never)]
 extern "C" fn ends_at_socket(flow: *const Shared<CachedFlow>) -> i32 {
     // SAFETY: the only caller, `uplink_fast_path`, passes a reference.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let Some(task) = Verdict::from_words(flow.get().verdict).to_task() else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let Some(task) = Verdict::from_words(flow.get().verdict).to_task() else {
+        return 0;
+    };
     let ports = flow.get().ports.rotate_left(16);
-    let key = FlowCacheKey { src: flow.get().dst, dst: flow.get().src, ports, origin: from_task(task) };
-    let Some(reply) = FLOW_CACHE.get(index_of(&key)) else { return 0 };
+    let key = FlowCacheKey {
+        src: flow.get().dst,
+        dst: flow.get().src,
+        ports,
+        origin: from_task(task),
+    };
+    let Some(reply) = FLOW_CACHE.get(index_of(&key)) else {
+        return 0;
+    };
     let is_current = reply.get().key == key && reply.get().epoch == epoch(&key);
     i32::from(is_current && reply.get().has_socket != 0 && flow.get().key.origin & DATAGRAM == 0)
 }
@@ -122,7 +140,9 @@ extern "C" fn has_socket(skb: *mut __sk_buff) -> u32 {
     const AF_INET6: u32 = 10;
     // SAFETY: `skb` is the context of the running program, whose socket is null or valid.
     let socket = unsafe { (*skb).__bindgen_anon_2.sk.as_ref() };
-    socket.is_some_and(|socket| matches!(socket.family, AF_INET | AF_INET6)).into()
+    socket
+        .is_some_and(|socket| matches!(socket.family, AF_INET | AF_INET6))
+        .into()
 }
 
 /// Runs the fast path for a packet on the encryption TAP device.
@@ -172,11 +192,30 @@ impl Plain {
             return None;
         }
         let (src, dst) = (Be32::from_raw(word(26)), Be32::from_raw(word(30)));
-        let origin = if protocol == UDP { origin | DATAGRAM } else { origin };
-        let key = FlowCacheKey { src, dst, ports: word(34), origin };
+        let origin = if protocol == UDP {
+            origin | DATAGRAM
+        } else {
+            origin
+        };
+        let key = FlowCacheKey {
+            src,
+            dst,
+            ports: word(34),
+            origin,
+        };
         let [offset, flags] = half(46).to_ne_bytes();
-        let headers = if protocol == UDP { 28 } else { 20 + u32::from(offset >> 4) * 4 };
-        Some(Self { key, total, headers, flags, number: u32::from_be(word(38)) })
+        let headers = if protocol == UDP {
+            28
+        } else {
+            20 + u32::from(offset >> 4) * 4
+        };
+        Some(Self {
+            key,
+            total,
+            headers,
+            flags,
+            number: u32::from_be(word(38)),
+        })
     }
 
     #[inline(always)]
@@ -219,8 +258,16 @@ pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'stati
         && (key.origin & TUNNEL == UPLINK || key.origin & !DECRYPTED == tunnel_origin(INGRESS_VNI))
         && flow.get().paths != Path::ReplyIn as u32 + 1;
     let segment = skb.gso_size();
-    let size = if segment == 0 { packet.total } else { packet.headers + segment };
-    if !current || far || size > flow.get().verdict[4] { None } else { Some(flow) }
+    let size = if segment == 0 {
+        packet.total
+    } else {
+        packet.headers + segment
+    };
+    if !current || far || size > flow.get().verdict[4] {
+        None
+    } else {
+        Some(flow)
+    }
 }
 
 /// Applies a flow cache entry to the packet: updates the counters and rewrites the headers. Returns the cached verdict.
@@ -242,7 +289,10 @@ fn apply(skb: Skb, flow: &Shared<CachedFlow>) -> Verdict {
     let payload = u32::from(total).saturating_sub(if datagram { 28 } else { 20 + u32::from(offset) * 4 });
     meter::add(flow.get().meter, payload);
     let check = if datagram { 40 } else { 50 };
-    let (addresses, ports) = (u32::from(flow.get().addresses_sum), u32::from(flow.get().ports_sum));
+    let (addresses, ports) = (
+        u32::from(flow.get().addresses_sum),
+        u32::from(flow.get().ports_sum),
+    );
     if ports != 0 {
         skb.poke::<34, 2>([flow.get().ports as u16, (flow.get().ports >> 16) as u16]);
     }
@@ -276,7 +326,12 @@ impl Arrival {
     /// lookup that affects the packet's verdict.
     #[inline(always)]
     pub fn now(key: FlowCacheKey) -> Self {
-        Self { key, from: Be32::ZERO, generation: generation(), epoch: epoch(&key) }
+        Self {
+            key,
+            from: Be32::ZERO,
+            generation: generation(),
+            epoch: epoch(&key),
+        }
     }
 }
 
@@ -302,9 +357,16 @@ pub fn start_slow_path() -> Result<(), DropReason> {
 /// conntrack lookup and before NAT. `from` identifies the packet's sender; see [`CachedFlow::from`].
 #[inline(always)]
 pub fn note_arrival(packet: &Packet, origin: u32, from: Be32) -> Result<(), DropReason> {
-    let Scratch { arrival, observed, .. } = scratch::get()?;
+    let Scratch {
+        arrival, observed, ..
+    } = scratch::get()?;
     store!(observed, direction = 0);
-    store!(arrival, from = from, key = key(packet, origin), epoch = epoch(&arrival.get().key));
+    store!(
+        arrival,
+        from = from,
+        key = key(packet, origin),
+        epoch = epoch(&arrival.get().key)
+    );
     Ok(())
 }
 
@@ -312,7 +374,12 @@ pub fn note_arrival(packet: &Packet, origin: u32, from: Be32) -> Result<(), Drop
 #[inline(always)]
 pub fn key(packet: &Packet, origin: u32) -> FlowCacheKey {
     let datagram = if packet.protocol == UDP { DATAGRAM } else { 0 };
-    FlowCacheKey { src: packet.src, dst: packet.dst, ports: ports(packet), origin: origin | datagram }
+    FlowCacheKey {
+        src: packet.src,
+        dst: packet.dst,
+        ports: ports(packet),
+        origin: origin | datagram,
+    }
 }
 
 #[inline(always)]
@@ -331,7 +398,12 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
     {
         return;
     }
-    let Ok(Scratch { arrival, observed, .. }) = scratch::get() else { return };
+    let Ok(Scratch {
+        arrival, observed, ..
+    }) = scratch::get()
+    else {
+        return;
+    };
     if packet.flags & SYN != 0 {
         forget(&arrival.get().key);
         // `forget` has just incremented the epoch. Increment the saved copy too, so that the entry cached below for a
@@ -344,7 +416,11 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
         return;
     }
     if let Some(flow) = insert(packet, arrival, verdict, paths) {
-        store!(flow, observed = observed.get(), has_socket = has_socket(packet.skb.0));
+        store!(
+            flow,
+            observed = observed.get(),
+            has_socket = has_socket(packet.skb.0)
+        );
     }
 }
 
@@ -401,8 +477,18 @@ pub fn cache_verdict_without_nat(
 #[inline(always)]
 fn claim_slot(arrival: &Shared<Arrival>, number: u32) -> Option<&'static Shared<CachedFlow>> {
     let flow = FLOW_CACHE.get(index_of(&arrival.get().key))?;
-    store!(flow, number = number, key = arrival.get().key, from = arrival.get().from);
-    store!(flow, generation = arrival.get().generation, epoch = arrival.get().epoch, since = cache_period());
+    store!(
+        flow,
+        number = number,
+        key = arrival.get().key,
+        from = arrival.get().from
+    );
+    store!(
+        flow,
+        generation = arrival.get().generation,
+        epoch = arrival.get().epoch,
+        since = cache_period()
+    );
     Some(flow)
 }
 
@@ -420,12 +506,21 @@ fn insert(
     let flow = claim_slot(arrival, packet.seq)?;
     // SAFETY: the bounds check above ensures that every read is within the packet. All offsets are even.
     let mac = |at: usize| unsafe { half_at(data + at) };
-    store!(flow, meter = packet.meter, src = packet.src, dst = packet.dst, ports = ports(packet));
+    store!(
+        flow,
+        meter = packet.meter,
+        src = packet.src,
+        dst = packet.dst,
+        ports = ports(packet)
+    );
     let addresses = nat::difference(arrival.get().key.src, packet.src)
         + nat::difference(arrival.get().key.dst, packet.dst);
     store!(flow, addresses_sum = folded(addresses));
-    let [sport, dport] =
-        [arrival.get().key.ports as u16, (arrival.get().key.ports >> 16) as u16].map(Be16::from_raw);
+    let [sport, dport] = [
+        arrival.get().key.ports as u16,
+        (arrival.get().key.ports >> 16) as u16,
+    ]
+    .map(Be16::from_raw);
     let tuple = &packet.tuple;
     store!(
         flow,

@@ -39,7 +39,9 @@ extern "C" fn meter_packet(
     is_new: u32,
 ) -> i32 {
     // SAFETY: the only callers, `open` and `count_packet`, pass references.
-    let (Some(header), Some(key)) = (unsafe { header.as_mut() }, unsafe { key.as_ref() }) else { return 1 };
+    let (Some(header), Some(key)) = (unsafe { header.as_mut() }, unsafe { key.as_ref() }) else {
+        return 1;
+    };
     // SAFETY: the only callers, `open` and `count_packet`, pass references.
     //
     // The filter skips a flow whose backend is on another node, because that node counts the flow's bytes.
@@ -47,7 +49,9 @@ extern "C" fn meter_packet(
         return 1;
     };
     let (tag, now) = (tag(key, &flow.get()), (now / SECOND) as u32);
-    let Some((slot, meter)) = (if is_new == 0 { find(tag) } else { claim(tag, now) }) else { return 1 };
+    let Some((slot, meter)) = (if is_new == 0 { find(tag) } else { claim(tag, now) }) else {
+        return 1;
+    };
     let is_forward = flow.get().direction == Direction::Forward as u8;
     if flow.get().state == State::Replied as u8
         && is_forward
@@ -63,7 +67,12 @@ extern "C" fn meter_packet(
         let is_proven = key.protocol == TCP && flow.get().state == State::Established as u8;
         store!(
             meter,
-            kept_until = now + if is_proven { RESERVATION_SECS } else { UNPROVEN_RESERVATION_SECS }
+            kept_until = now
+                + if is_proven {
+                    RESERVATION_SECS
+                } else {
+                    UNPROVEN_RESERVATION_SECS
+                }
         );
     }
     header.meter = counter(slot, flow);
@@ -93,7 +102,12 @@ pub fn add(counter: u32, bytes: u32) {
         && let Some(meter) = METERS.get((counter >> 1).wrapping_sub(1))
     {
         // SAFETY: the pointer points to an aligned `u64` inside a value of the `METERS` map.
-        unsafe { atomic_add(&raw mut (*meter.as_ptr()).bytes[(counter & 1) as usize], bytes.into()) };
+        unsafe {
+            atomic_add(
+                &raw mut (*meter.as_ptr()).bytes[(counter & 1) as usize],
+                bytes.into(),
+            );
+        };
     }
 }
 
@@ -104,10 +118,18 @@ fn find(tag: u32) -> Option<(u32, &'static Shared<Meter>)> {
 
 #[inline(always)]
 fn claim(tag: u32, now: u32) -> Option<(u32, &'static Shared<Meter>)> {
-    let (slot, meter) = first(tag, |meter| meter.get().tag == tag || meter.get().kept_until < now)?;
+    let (slot, meter) = first(tag, |meter| {
+        meter.get().tag == tag || meter.get().kept_until < now
+    })?;
     // Claim the counter slot for this flow without locking. If two flows claim the same slot concurrently, the traffic
     // of only one of them is counted.
-    meter.set(Meter { bytes: [0, 0], tag, kept_until: now, opened: microseconds(), handshake: 0 });
+    meter.set(Meter {
+        bytes: [0, 0],
+        tag,
+        kept_until: now,
+        opened: microseconds(),
+        handshake: 0,
+    });
     Some((slot, meter))
 }
 
@@ -115,5 +137,8 @@ fn claim(tag: u32, now: u32) -> Option<(u32, &'static Shared<Meter>)> {
 fn first(tag: u32, fits: impl Fn(&Shared<Meter>) -> bool) -> Option<(u32, &'static Shared<Meter>)> {
     let [one, other] = slots(tag);
     let slot = if fits(METERS.get(one)?) { one } else { other };
-    METERS.get(slot).filter(|meter| fits(meter)).map(|meter| (slot, meter))
+    METERS
+        .get(slot)
+        .filter(|meter| fits(meter))
+        .map(|meter| (slot, meter))
 }

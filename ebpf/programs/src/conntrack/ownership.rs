@@ -30,9 +30,15 @@ fn is_inherited(key: &FlowKey, flow: &Shared<Flow>, sender: u32) -> bool {
     if flow.get().direction == Direction::Forward as u8 {
         return opener != 0 && opener != sender;
     }
-    let address =
-        if flow.get().kind == Kind::FromProxy as u8 { key.tuple.dst } else { flow.get().rewrite.dst };
-    let client = EndpointKey { vni: key.vni, address };
+    let address = if flow.get().kind == Kind::FromProxy as u8 {
+        key.tuple.dst
+    } else {
+        flow.get().rewrite.dst
+    };
+    let client = EndpointKey {
+        vni: key.vni,
+        address,
+    };
     flow.get().backend != sender
         || (opener != 0 && ENDPOINTS.lookup(client).is_some_and(|client| client.id != opener))
 }
@@ -63,11 +69,27 @@ pub fn remember_inbound(key: &FlowKey, opener: u32, backend: u32, now: u64) {
 #[inline(never)]
 extern "C" fn insert_inbound(key: *const FlowKey, opener: u32, backend: u32, now: u64) -> i32 {
     // SAFETY: the only caller, `remember_inbound`, passes a reference.
-    let (Some(key), Ok(flow)) = (unsafe { key.as_ref() }, new_flow()) else { return 1 };
-    store!(flow, rewrite = key.tuple, partner_vni = key.vni, backend = backend, kind = Kind::Direct as u8);
-    store!(flow, flags = INBOUND, opener = opener, seen = now, created = (now / SECOND) as u32);
+    let (Some(key), Ok(flow)) = (unsafe { key.as_ref() }, new_flow()) else {
+        return 1;
+    };
+    store!(
+        flow,
+        rewrite = key.tuple,
+        partner_vni = key.vni,
+        backend = backend,
+        kind = Kind::Direct as u8
+    );
+    store!(
+        flow,
+        flags = INBOUND,
+        opener = opener,
+        seen = now,
+        created = (now / SECOND) as u32
+    );
     allowances::admit_flow(key, flow);
-    let Some(mirrored) = mirror(key, flow) else { return 1 };
+    let Some(mirrored) = mirror(key, flow) else {
+        return 1;
+    };
     let map = opening(Kind::Direct as u8);
     let partner = flow.get().partner(UDP);
     // Entries of an earlier flow in `FLOWS` would hide the new entries.

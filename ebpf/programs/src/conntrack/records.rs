@@ -42,7 +42,11 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
         return;
     };
     // Assign the fields one at a time. A struct expression would load them all first, which needs a larger stack frame.
-    let record = entry.write(FlowRecord { at: now, event: event as u8, ..FlowRecord::default() });
+    let record = entry.write(FlowRecord {
+        at: now,
+        event: event as u8,
+        ..FlowRecord::default()
+    });
     if flow.get().direction == Direction::Forward as u8 {
         record.original = key.tuple;
         record.translated = flow.get().rewrite;
@@ -66,7 +70,11 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     }
     let unread = backlog();
     record.flags = if unread > NEARLY_FULL { RING_FULL } else { 0 };
-    entry.submit(u64::from(if unread > WAKEUP_THRESHOLD { BPF_RB_FORCE_WAKEUP } else { BPF_RB_NO_WAKEUP }));
+    entry.submit(u64::from(if unread > WAKEUP_THRESHOLD {
+        BPF_RB_FORCE_WAKEUP
+    } else {
+        BPF_RB_NO_WAKEUP
+    }));
 }
 
 /// Returns the number of unread bytes in the ring buffer.
@@ -89,17 +97,33 @@ fn admit(reason: u32, sender: u32) -> Option<u32> {
         return None;
     }
     full_at.set(now + debt + INTERVAL);
-    let limited = if debt + INTERVAL > TOLERANCE { RATE_LIMITED } else { 0 };
-    Some(if backlog() > NEARLY_FULL { limited | RING_FULL } else { limited })
+    let limited = if debt + INTERVAL > TOLERANCE {
+        RATE_LIMITED
+    } else {
+        0
+    };
+    Some(if backlog() > NEARLY_FULL {
+        limited | RING_FULL
+    } else {
+        limited
+    })
 }
 
 /// Emits a flow record for a parsed packet that is rejected or audited, unless its sender exceeds the rate limit. The
 /// record does not wake the daemon.
 #[inline(never)]
 pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
-    let Some(flags) = admit(reason as u32, packet.src.get()) else { return };
-    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return };
-    let record = entry.write(FlowRecord { flags, event: event as u8, ..FlowRecord::default() });
+    let Some(flags) = admit(reason as u32, packet.src.get()) else {
+        return;
+    };
+    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else {
+        return;
+    };
+    let record = entry.write(FlowRecord {
+        flags,
+        event: event as u8,
+        ..FlowRecord::default()
+    });
     (record.vni, record.reason, record.protocol) = (packet.vni, reason as u8, packet.protocol);
     if packet.kind == PacketKind::Transport {
         record.original = packet.tuple;
@@ -139,14 +163,25 @@ pub fn record_frame(skb: Skb, reason: DropReason) {
 extern "C" fn record_dropped_frame(skb: *mut __sk_buff, reason: u32) -> i32 {
     let skb = Skb(skb);
     let ether_type = skb.load(12).map_or(0, u16::from_be_bytes);
-    let address = |offset| skb.load(offset).map_or(Be32::ZERO, |it| Be32::from_raw(u32::from_ne_bytes(it)));
+    let address = |offset| {
+        skb.load(offset)
+            .map_or(Be32::ZERO, |it| Be32::from_raw(u32::from_ne_bytes(it)))
+    };
     let interface = TASK_INTERFACES.lookup(skb.ifindex());
     // A task can forge its source address, so its interface identifies it.
     // The bytes at this offset are the source address in IPv4, and the end of the source's /64 prefix in IPv6.
     let sender = interface.map_or_else(|| address(ETH_LEN + 12), |interface| interface.address);
-    let Some(flags) = admit(reason, sender.get()) else { return 1 };
-    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return 1 };
-    let record = entry.write(FlowRecord { flags, event: Event::Dropped as u8, ..FlowRecord::default() });
+    let Some(flags) = admit(reason, sender.get()) else {
+        return 1;
+    };
+    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else {
+        return 1;
+    };
+    let record = entry.write(FlowRecord {
+        flags,
+        event: Event::Dropped as u8,
+        ..FlowRecord::default()
+    });
     record.reason = reason as u8;
     if ether_type == ETH_IPV4 {
         (record.original.src, record.original.dst) = (address(ETH_LEN + 12), address(ETH_LEN + 16));
@@ -210,10 +245,21 @@ fn complete(record: &mut FlowRecord) {
         record.reason == DropReason::NoRoute as u8 || record.reason == DropReason::PolicyEgress as u8;
     (record.kind, record.service) = if record.vni == INGRESS_VNI {
         let address = CONFIG.get(0).map_or(Be32::ZERO, |config| config.data_path_addr);
-        let key = PublishedKey { address, port: dport, protocol: record.protocol, reserved: 0 };
-        (Kind::Published as u8, PUBLISHED_PORTS.lookup(key).map_or(0, |port| port.service))
+        let key = PublishedKey {
+            address,
+            port: dport,
+            protocol: record.protocol,
+            reserved: 0,
+        };
+        (
+            Kind::Published as u8,
+            PUBLISHED_PORTS.lookup(key).map_or(0, |port| port.service),
+        )
     } else {
-        match VIPS.lookup(EndpointKey { vni: record.vni, address: dst }) {
+        match VIPS.lookup(EndpointKey {
+            vni: record.vni,
+            address: dst,
+        }) {
             Some(vip) => (Kind::Vip as u8, vip.service),
             None if has_no_route => (Kind::Egress as u8, 0),
             None => (Kind::Direct as u8, 0),

@@ -18,9 +18,13 @@ pub const EXISTS: i32 = -17;
 pub fn find(key: &FlowKey) -> Option<&'static Shared<Flow>> {
     let kept = || FLOWS.lookup(key);
     let entry = if key.vni == INGRESS_VNI {
-        kept().or_else(|| REQUEST_FLOWS.lookup(key)).or_else(|| FLOWS_OPENING.lookup(key))
+        kept()
+            .or_else(|| REQUEST_FLOWS.lookup(key))
+            .or_else(|| FLOWS_OPENING.lookup(key))
     } else {
-        kept().or_else(|| FLOWS_OPENING.lookup(key)).or_else(|| REQUEST_FLOWS.lookup(key))
+        kept()
+            .or_else(|| FLOWS_OPENING.lookup(key))
+            .or_else(|| REQUEST_FLOWS.lookup(key))
     };
     entry.or_else(kept)
 }
@@ -35,7 +39,11 @@ pub fn has_request(key: &FlowKey) -> bool {
 /// Returns the LRU map that holds the conntrack entries of new flows of the given `kind`.
 #[inline(always)]
 pub fn opening(kind: u8) -> &'static LruHashMap<FlowKey, Shared<Flow>> {
-    if kind == Kind::Published as u8 || kind == Kind::Remote as u8 { &REQUEST_FLOWS } else { &FLOWS_OPENING }
+    if kind == Kind::Published as u8 || kind == Kind::Remote as u8 {
+        &REQUEST_FLOWS
+    } else {
+        &FLOWS_OPENING
+    }
 }
 
 /// Builds the conntrack entry for a flow's reply direction. `key` and `flow` are the key and value of the entry for the
@@ -85,9 +93,16 @@ fn move_pair(key: &FlowKey, flow: &Shared<Flow>) {
     let partner = flow.get().partner(key.protocol);
     let single = flow.get().kind == Kind::Remote as u8;
     if !single {
-        let rebuild =
-            || if flow.get().direction == Direction::Forward as u8 { mirror(key, flow) } else { None };
-        let Some(other) = find(&partner).or_else(rebuild) else { return };
+        let rebuild = || {
+            if flow.get().direction == Direction::Forward as u8 {
+                mirror(key, flow)
+            } else {
+                None
+            }
+        };
+        let Some(other) = find(&partner).or_else(rebuild) else {
+            return;
+        };
         if !try_promote(&partner, other) {
             return;
         }

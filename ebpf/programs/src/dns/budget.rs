@@ -31,7 +31,14 @@ extern "C" fn charge_dns_budget(skb: *mut __sk_buff, client: u32, protocol: u32)
     let now = now();
     let Some(budget) = DNS_BUDGETS.lookup(client) else {
         // If the insertion fails, the task's next packet repeats it.
-        let _ = DNS_BUDGETS.insert(client, Shared::new(DnsBudget { full_at: now + cost, limited_at: 0 }), 0);
+        let _ = DNS_BUDGETS.insert(
+            client,
+            Shared::new(DnsBudget {
+                full_at: now + cost,
+                limited_at: 0,
+            }),
+            0,
+        );
         return 1;
     };
     let full_at = budget.get().full_at;

@@ -8,7 +8,10 @@
 use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::conntrack::UDP;
 use mesh_abi::counter::Path;
-use mesh_abi::dns::{self, ADDRESSES_MAX, DnsAddresses, DnsName, NETWORKS_MAX, SERVER_ONLY, lower_case};
+use mesh_abi::dns::{
+    self, ADDRESSES_MAX, CONTESTED, DnsAddresses, DnsName, FOREIGN_RANK, NETWORKS_MAX, SERVER_ONLY,
+    lower_case,
+};
 use mesh_abi::drop::DropReason;
 use mesh_abi::{Be32, checksum};
 
@@ -87,18 +90,46 @@ pub fn answer(packet: &Packet, client: Be32) -> Result<bool, DropReason> {
 #[inline(never)]
 extern "C" fn answer_own_name(skb: *mut __sk_buff, client: u32, total: u32) -> i32 {
     let skb = Skb(skb);
-    let mut question = Question { kind: 0, dnssec: 0, opt: 0, end: 0 };
-    let Some(found) = find(skb, total, Be32::from_raw(client), &mut question) else { return NOT_HANDLED };
+    let mut question = Question {
+        kind: 0,
+        dnssec: 0,
+        opt: 0,
+        end: 0,
+    };
+    let Some(name) = parse(skb, total, &mut question) else {
+        return NOT_HANDLED;
+    };
+    let Some(found) = look_up(name, Be32::from_raw(client)) else {
+        return NOT_HANDLED;
+    };
     count(skb, Path::DnsOwnName);
-    if write(skb, &question, found).is_ok() { ANSWERED } else { FAILED }
+    if write(skb, &question, found).is_ok() {
+        ANSWERED
+    } else {
+        FAILED
+    }
 }
 
-/// Parses the DNS query in the packet into `question`, and looks up the queried name. `total` is the length of the IP
+/// Parses the DNS query in the packet into `question`, and returns the queried name. `total` is the length of the IP
 /// packet in bytes. Returns `None` if the userspace DNS server must answer the query.
 #[inline(never)]
-fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&'static DnsAddresses> {
+fn parse(skb: Skb, total: u32, question: &mut Question) -> Option<&'static mut DnsName> {
     let head: [u8; HEADERS - UDP_AT] = skb.load(UDP_AT as u32)?;
-    let [_, _, _, _, high, low, sum_high, sum_low, _, _, flags, _, counts @ ..] = head;
+    let [
+        _,
+        _,
+        _,
+        _,
+        high,
+        low,
+        sum_high,
+        sum_low,
+        _,
+        _,
+        flags,
+        _,
+        counts @ ..,
+    ] = head;
     // Pass the query on to the userspace DNS server in any of these cases:
     //
     // - The UDP length does not match the IP length.
@@ -115,10 +146,14 @@ fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&
     };
     let around = HEADERS as u32 + AFTER_NAME + if with_opt { OPT_LEN } else { 0 };
     let length = (ETH_LEN + total).wrapping_sub(around);
-    // SAFETY: only this function uses the per-CPU buffer, and tc programs run with softirqs disabled, so this is the
-    // only reference.
+    // SAFETY: only this function borrows the per-CPU buffer, once for each packet, and tc programs run with softirqs
+    // disabled, so this is the only reference.
     let name = unsafe { &mut *QUERY_NAME.get_ptr_mut(0)? };
-    *name = DnsName { name: [0; 11], length, vni: 0 };
+    *name = DnsName {
+        name: [0; 11],
+        length,
+        vni: 0,
+    };
     if !skb.load_variable_len(HEADERS as u32, length, &mut name.name) {
         return None;
     }
@@ -129,8 +164,19 @@ fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&
     }
     (question.kind, question.end) = (kind, at + AFTER_NAME);
     if with_opt {
-        let [root, type_high, kind, s0, s1, code, version, f0, f1, options_high, options]: [u8; 11] =
-            skb.load(question.end)?;
+        let [
+            root,
+            type_high,
+            kind,
+            s0,
+            s1,
+            code,
+            version,
+            f0,
+            f1,
+            options_high,
+            options,
+        ]: [u8; 11] = skb.load(question.end)?;
         if root | type_high | code | version | options_high | options != 0 || kind != OPT {
             return None;
         }
@@ -141,36 +187,76 @@ fn find(skb: Skb, total: u32, client: Be32, question: &mut Question) -> Option<&
     for word in &mut name.name {
         *word = lower_case(*word);
     }
-    look_up(name, client)
+    Some(name)
 }
 
 /// Looks up `name` in each network of the querying task. `client` is the source address of that task's DNS queries.
 ///
-/// If the name exists in several networks, uses the `DnsAddresses` with the lowest `rank`. Returns `None` if the
+/// If the name exists in several networks, prefers the client's stack, and then the lowest `rank`. Returns `None` if the
 /// userspace DNS server must answer: either the name was not found, or it is flagged `SERVER_ONLY`.
-#[inline(always)]
+///
+/// A call from [`parse`] would add this function's stack frames to its large one.
+#[inline(never)]
 fn look_up(name: &mut DnsName, client: Be32) -> Option<&'static DnsAddresses> {
     let networks = DNS_NETWORKS.lookup(client)?;
-    let mut best: Option<&DnsAddresses> = None;
+    let mut best = u64::MAX;
     for slot in 0..NETWORKS_MAX {
         if slot as u32 >= networks.count {
             break;
         }
         name.vni = networks.vnis[slot];
-        if let Some(found) = DNS_NAMES.lookup(&*name)
-            && best.is_none_or(|best| found.rank < best.rank)
-        {
-            best = Some(found);
+        best = better_name(name, networks.stack, best);
+    }
+    if best == u64::MAX {
+        return None;
+    }
+    name.vni = best as u32;
+    DNS_NAMES
+        .lookup(&*name)
+        .filter(|found| found.flags & SERVER_ONLY == 0)
+}
+
+/// Returns the entry that `name` has for a client of `stack` if it outranks `best`, and otherwise `best`. An entry is its
+/// rank followed by the `vni` of its key. This is a BPF global function, so that its branches are verified only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn better_name(name: *mut DnsName, stack: u32, best: u64) -> u64 {
+    // SAFETY: the only caller, `look_up`, passes a reference.
+    let Some(name) = (unsafe { name.as_mut() }) else {
+        return best;
+    };
+    let Some(mut found) = DNS_NAMES.lookup(&*name) else {
+        return best;
+    };
+    if found.flags & CONTESTED != 0 {
+        name.vni ^= stack;
+        match DNS_NAMES.lookup(&*name) {
+            Some(own) => found = own,
+            None => name.vni ^= stack,
         }
     }
-    best.filter(|found| found.flags & SERVER_ONLY == 0)
+    let penalty = if found.stack == stack && stack != 0 {
+        0
+    } else {
+        FOREIGN_RANK
+    };
+    let rank = u64::from(found.rank) + u64::from(penalty);
+    if rank < best >> 32 {
+        rank << 32 | u64::from(name.vni)
+    } else {
+        best
+    }
 }
 
 /// Rewrites the query into a response. An A query gets the addresses in `found`, and an AAAA query gets an empty
 /// answer.
 #[inline(never)]
 fn write(skb: Skb, question: &Question, found: &DnsAddresses) -> Result<(), DropReason> {
-    let records = if question.kind == A { found.count.min(ADDRESSES_MAX as u32) } else { 0 };
+    let records = if question.kind == A {
+        found.count.min(ADDRESSES_MAX as u32)
+    } else {
+        0
+    };
     let grown = records * RECORD_LEN;
     let mut sum = 0;
     if records != 0 {
@@ -216,7 +302,9 @@ fn put_records(skb: Skb, at: u32, found: &DnsAddresses, records: u32) -> Result<
         }
         let slot = first + index;
         let slot = if slot < records { slot } else { slot - records };
-        let Some(address) = found.addresses.get(slot as usize) else { break };
+        let Some(address) = found.addresses.get(slot as usize) else {
+            break;
+        };
         let [a, b, c, d] = address.bytes();
         // Build an A record of class IN. Its name is a compression pointer to the question at offset 12 (RFC 1035
         // section 4.1.4).
@@ -247,8 +335,17 @@ fn make_response_headers(head: &mut [u8; HEADERS], change: u32, records: u32) ->
     let flags = [0x84 | query_flags[0] & 1, 0x80 | query_flags[1] & 0x10];
     [head[MESSAGE_AT + 2], head[MESSAGE_AT + 3]] = flags;
     head[MESSAGE_AT + 7] = records as u8;
-    let change =
-        checksum::add(change, &[flags[0], flags[1], !query_flags[0], !query_flags[1], 0, records as u8]);
+    let change = checksum::add(
+        change,
+        &[
+            flags[0],
+            flags[1],
+            !query_flags[0],
+            !query_flags[1],
+            0,
+            records as u8,
+        ],
+    );
     if records == 0 {
         return (change, 0);
     }

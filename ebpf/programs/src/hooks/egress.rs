@@ -25,7 +25,7 @@ use mesh_abi::egress::is_node_port;
 use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
 use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::map::GUARDED_BLOCK_LEN;
-use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, PublishedKey, TaskInterface};
+use mesh_abi::net::{BLOCK_METADATA, EGRESS, MAY_USE_METADATA, NodeConfig, PublishedKey, TaskInterface};
 use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::ends::join_flow;
@@ -128,7 +128,9 @@ pub fn is_rerouted(packet: &Packet, key: &FlowKey, flow: &Shared<Flow>) -> Resul
 #[inline(never)]
 extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u32) -> u32 {
     // SAFETY: all callers pass a reference.
-    let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
+    let Some(key) = (unsafe { key.as_ref() }) else {
+        return 0;
+    };
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     next_hop::prepare(&mut fib, Be32::ZERO, key.tuple.dst);
@@ -161,13 +163,21 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
             // SAFETY: the union consists of integers, and an IPv4 address is in its first word.
             let words = unsafe { fib.__bindgen_anon_3.ipv6_src }.map(Be32::from_raw);
-            let preferred = if is_ipv6 { ipv6::set_node(&Address { words }) } else { words[0] };
+            let preferred = if is_ipv6 {
+                ipv6::set_node(&Address { words })
+            } else {
+                words[0]
+            };
             if is_on_uplink(preferred.raw(), fib.ifindex) {
                 preferred.raw()
             } else if is_ipv6 {
-                EGRESS_SOURCES6.lookup(&fib.ifindex).map_or(0, |source| ipv6::set_node(source).raw())
+                EGRESS_SOURCES6
+                    .lookup(&fib.ifindex)
+                    .map_or(0, |source| ipv6::set_node(source).raw())
             } else {
-                EGRESS_SOURCES.lookup(&fib.ifindex).map_or(0, |source| source.raw())
+                EGRESS_SOURCES
+                    .lookup(&fib.ifindex)
+                    .map_or(0, |source| source.raw())
             }
         }
         _ => 0,
@@ -189,13 +199,24 @@ fn is_on_uplink(address: u32, ifindex: u32) -> bool {
 /// Rewrites the addresses and ports of an egress packet to the tuple `new`, and sends the packet to the uplink or to
 /// the host.
 #[inline(always)]
-pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if config.flags & BLOCK_METADATA != 0 && is_metadata(new.dst.raw(), new.dport.get().into()) != 0 {
+pub fn send(
+    packet: &mut Packet,
+    new: &Tuple,
+    interface: &TaskInterface,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
+    if config.flags & BLOCK_METADATA != 0
+        && interface.flags & MAY_USE_METADATA == 0
+        && is_metadata(new.dst.raw(), new.dport.get().into()) != 0
+    {
         return Err(Reject::reset(DropReason::MetadataBlocked));
     }
     ports::insert(&EGRESS_PORTS, new.sport);
     if new.src == TASK_CLIENT {
-        let device = HOST_DEVICE.get(0).filter(|ifindex| **ifindex != 0).ok_or(DropReason::NotConfigured)?;
+        let device = HOST_DEVICE
+            .get(0)
+            .filter(|ifindex| **ifindex != 0)
+            .ok_or(DropReason::NotConfigured)?;
         count(packet.skb, Path::EgressHost);
         nat::rewrite(packet, new)?;
         nat::set_macs(packet.skb, [0; 6], HOST_DEVICE_MAC)?;
@@ -203,7 +224,11 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     }
     // Apply `mesh.allow` here, because the other node may not recognise the source address after NAT. The caller is 0,
     // because no rule lets a task use a published port.
-    let guard = peer_port_policy(packet.dst.raw(), packet.tuple.dport.raw().into(), packet.protocol.into());
+    let guard = peer_port_policy(
+        packet.dst.raw(),
+        packet.tuple.dport.raw().into(),
+        packet.protocol.into(),
+    );
     let role = Role::of_request(packet, true);
     policy::check_caller(packet, guard, 0, role)?;
     let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
@@ -231,8 +256,15 @@ extern "C" fn is_metadata(address: u32, port: u32) -> u32 {
 #[inline(never)]
 extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
     let (address, port) = (Be32::from_raw(address), Be16::from_raw(port as u16));
-    let address = ipv6::behind_handle(address).and_then(Address::embedded).unwrap_or(address);
-    let mut key = PublishedKey { address, port, protocol: protocol as u8, reserved: 0 };
+    let address = ipv6::behind_handle(address)
+        .and_then(Address::embedded)
+        .unwrap_or(address);
+    let mut key = PublishedKey {
+        address,
+        port,
+        protocol: protocol as u8,
+        reserved: 0,
+    };
     if let Some(policy) = GUARDED_PORTS.lookup(&key) {
         return *policy;
     }
@@ -265,13 +297,21 @@ pub fn find_reply_flow(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
 /// the host's network stack, which rejects it.
 #[inline(always)]
 pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reject> {
-    let Some(task) = lb::endpoint_by_id(flow.get().backend) else { return Ok(Verdict::PASS) };
+    let Some(task) = lb::endpoint_by_id(flow.get().backend) else {
+        return Ok(Verdict::PASS);
+    };
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }
     // If the policy denies the reply, drop it without an RST or ICMP error, because its source address may be spoofed.
-    policy::check_egress(packet, task.policy, flow.get().rule, packet.dst == TASK_CLIENT, Role::Reply)
-        .map_err(|_| DropReason::PolicyEgress)?;
+    policy::check_egress(
+        packet,
+        task.policy,
+        flow.get().rule,
+        packet.dst == TASK_CLIENT,
+        Role::Reply,
+    )
+    .map_err(|_| DropReason::PolicyEgress)?;
     let (key, rewrite) = (packet.key(), flow.get().rewrite);
     conntrack::touch(packet, &key, flow, now());
     count(packet.skb, Path::EgressIn);

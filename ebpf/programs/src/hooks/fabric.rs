@@ -19,7 +19,10 @@ use crate::shared::Lookup;
 /// pair of ingress and egress ports, and passes it otherwise.
 #[inline(always)]
 pub fn cross(skb: Skb) -> Result<Verdict, Reject> {
-    let link = FabricKey { from: skb.ingress_ifindex(), to: skb.ifindex() };
+    let link = FabricKey {
+        from: skb.ingress_ifindex(),
+        to: skb.ifindex(),
+    };
     match FABRIC.lookup(link) {
         Some(loss) if *loss >= FABRIC_CUT => Err(DropReason::FabricCut.into()),
         Some(loss) if random() % FABRIC_CUT < *loss => Err(DropReason::FabricLoss.into()),

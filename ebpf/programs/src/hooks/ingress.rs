@@ -85,9 +85,14 @@ fn other_traffic(packet: &mut Packet) -> Result<Verdict, Reject> {
 /// entry of that port.
 #[inline(always)]
 fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
-    packet.read_network(Frame::read(packet.skb).ok()?.ether_type).ok()?;
+    packet
+        .read_network(Frame::read(packet.skb).ok()?.ether_type)
+        .ok()?;
     packet.read_transport().ok()?;
-    let flow = matches!(packet.kind, PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError);
+    let flow = matches!(
+        packet.kind,
+        PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError
+    );
     let frontend = if flow && packet.dst == packet.tuple.dst {
         published(&packet.tuple, packet.protocol, packet.dst)
     } else {
@@ -103,8 +108,12 @@ fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
 /// Returns `None` if the port is not published, or if `address` does not belong to this node.
 #[inline(always)]
 pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static Frontend> {
-    let key =
-        PublishedKey { address: CONFIG.get(0)?.data_path_addr, port: tuple.dport, protocol, reserved: 0 };
+    let key = PublishedKey {
+        address: CONFIG.get(0)?.data_path_addr,
+        port: tuple.dport,
+        protocol,
+        reserved: 0,
+    };
     let frontend = PUBLISHED_PORTS.lookup(key)?;
     (address == key.address || own_address(address).is_some()).then_some(frontend)
 }
@@ -140,7 +149,11 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
         Err(reject) => {
             let source = packet.dst;
             let made = local_reply::reject(packet, &reject, source);
-            Ok(if made { Verdict::uplink(uplink) } else { Verdict::DROP })
+            Ok(if made {
+                Verdict::uplink(uplink)
+            } else {
+                Verdict::DROP
+            })
         }
     }
 }
@@ -151,7 +164,11 @@ fn check_forwardable(packet: &Packet) -> Result<(), DropReason> {
     if is_martian(packet.src, packet.dst) {
         return Err(DropReason::Martian);
     }
-    if packet.ttl < MIN_TTL { Err(DropReason::TtlExceeded) } else { Ok(()) }
+    if packet.ttl < MIN_TTL {
+        Err(DropReason::TtlExceeded)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns whether a packet from another machine cannot have these addresses (RFC 1812 section 5.3.7). A task would
@@ -192,19 +209,39 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
     } else {
         // The backend's node enforces the policy. Check the client here as well, so that a flood from denied clients
         // creates no conntrack entries on this node.
-        policy::check_client(packet, frontend.policy, frontend.target_port.get(), packet.dst, Role::Transit)?;
+        policy::check_client(
+            packet,
+            frontend.policy,
+            frontend.target_port.get(),
+            packet.dst,
+            Role::Transit,
+        )?;
         if let Some(owner) = owner_search::next_owner(packet, &key, frontend)? {
             (known, mark) = (Some(owner), SEARCH_MARK);
         }
     }
     let backend = match known {
         Some(backend) => backend,
-        None => select_backend(packet, &key, frontend, Balance::of_request(packet, reopened, now), now)?,
+        None => select_backend(
+            packet,
+            &key,
+            frontend,
+            Balance::of_request(packet, reopened, now),
+            now,
+        )?,
     };
     if backend.ifindex == 0 {
         return forward_to_node(packet, mark, backend, config);
     }
-    start(packet, &key, backend, frontend, config.data_path_addr, Path::IngressLocal, now)
+    start(
+        packet,
+        &key,
+        backend,
+        frontend,
+        config.data_path_addr,
+        Path::IngressLocal,
+        now,
+    )
 }
 
 /// Returns whether the conntrack entry `flow` must be replaced because the client's packets now enter the cluster at a
@@ -255,7 +292,11 @@ fn forward_to_node(
     ports::insert(&FORWARDED_PORTS, packet.tuple.dport);
     count(packet.skb, Path::IngressOut);
     let on_tunnel_uplink = packet.skb.ifindex() == config.uplink_ifindex;
-    let from = if on_tunnel_uplink { mac_of(config.data_path_addr) } else { REPLY_VIA_INGRESS_MAC };
+    let from = if on_tunnel_uplink {
+        mac_of(config.data_path_addr)
+    } else {
+        REPLY_VIA_INGRESS_MAC
+    };
     nat::set_macs(packet.skb, from, marked_mac(mark, backend.id))?;
     overlay::encapsulate(packet, INGRESS_VNI, backend.node, mtu, backend.flags, config)
 }
@@ -271,7 +312,13 @@ fn follow(
     now: u64,
 ) -> Result<Verdict, Reject> {
     let role = Role::of_request(packet, true);
-    policy::check_client(packet, backend.policy, flow.get().rewrite.dport.get(), packet.dst, role)?;
+    policy::check_client(
+        packet,
+        backend.policy,
+        flow.get().rewrite.dport.get(),
+        packet.dst,
+        role,
+    )?;
     let rewrite = flow.get().rewrite;
     conntrack::touch(packet, key, flow, now);
     to_backend(packet, &rewrite, backend, path)
@@ -296,7 +343,23 @@ fn start(
         return Err(Reject::reset(DropReason::NoFlow));
     }
     let role = Role::of_request(packet, false);
-    policy::check_client(packet, backend.policy, frontend.target_port.get(), packet.dst, role)?;
+    policy::check_client(
+        packet,
+        backend.policy,
+        frontend.target_port.get(),
+        packet.dst,
+        role,
+    )?;
+    // A database's port has its own policy, which a node that forwards by hash has not checked.
+    if frontend.policy != backend.policy {
+        policy::check_client(
+            packet,
+            frontend.policy,
+            frontend.target_port.get(),
+            packet.dst,
+            Role::Transit,
+        )?;
+    }
     if packet.is_ipv6() && backend.flags & (HAS_IPV6 | TRANSLATED) == 0 {
         return Err(Reject::reset(DropReason::NoIpv6));
     }
@@ -304,12 +367,20 @@ fn start(
     store!(
         flow,
         node = node,
-        rewrite = Tuple { dst: backend.address, dport: frontend.target_port, ..packet.tuple },
+        rewrite = Tuple {
+            dst: backend.address,
+            dport: frontend.target_port,
+            ..packet.tuple
+        },
         partner_vni = backend.vni,
         backend = backend.id,
         service = frontend.service,
         kind = Kind::Published as u8,
-        flags = if packet.skb.peek::<6, 6>() == Some(REPLY_VIA_INGRESS_MAC) { REPLY_VIA_INGRESS } else { 0 },
+        flags = if packet.skb.peek::<6, 6>() == Some(REPLY_VIA_INGRESS_MAC) {
+            REPLY_VIA_INGRESS
+        } else {
+            0
+        },
         number = packet.ack
     );
     store!(flow, rule = hold::of_client(packet, frontend));

@@ -31,7 +31,9 @@ use crate::scratch;
 /// published port, or a reply from the host to a task. Passes all other packets to the host.
 #[inline(always)]
 pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
-    let Ok(config) = config() else { return Ok(Verdict::PASS) };
+    let Ok(config) = config() else {
+        return Ok(Verdict::PASS);
+    };
     // SAFETY: the program parses only this packet.
     let mut packet = Packet::new(skb, unsafe { scratch::header(INGRESS_VNI) }?);
     let Some(frontend) = requested(&mut packet, config) else {
@@ -44,7 +46,11 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
         };
     };
     if packet.dst == LOOPBACK {
-        let from_outside = Tuple { src: LOOPBACK_CLIENT, dst: config.data_path_addr, ..packet.tuple };
+        let from_outside = Tuple {
+            src: LOOPBACK_CLIENT,
+            dst: config.data_path_addr,
+            ..packet.tuple
+        };
         nat::rewrite(&mut packet, &from_outside)?;
     }
     join_flow(&packet, false)?;
@@ -69,7 +75,9 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
 /// Returns `None` if there is no such port, or if a host socket would receive the packet.
 #[inline(always)]
 fn requested(packet: &mut Packet, config: &NodeConfig) -> Option<&'static Frontend> {
-    packet.read_network(Frame::read(packet.skb).ok()?.ether_type).ok()?;
+    packet
+        .read_network(Frame::read(packet.skb).ok()?.ether_type)
+        .ok()?;
     packet.read_transport().ok()?;
     if !matches!(packet.kind, PacketKind::Transport | PacketKind::Fragment) || packet.has_options() {
         return None;
@@ -85,5 +93,9 @@ fn requested(packet: &mut Packet, config: &NodeConfig) -> Option<&'static Fronte
     if !frontend.is_public() && packet.dst != LOOPBACK {
         return None;
     }
-    if socket::has_receiver(packet.skb, &packet.tuple, packet.protocol) { None } else { Some(frontend) }
+    if socket::has_receiver(packet.skb, &packet.tuple, packet.protocol) {
+        None
+    } else {
+        Some(frontend)
+    }
 }

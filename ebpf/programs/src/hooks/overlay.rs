@@ -50,7 +50,11 @@ pub fn from_tunnel(skb: Skb) -> Result<Verdict, Reject> {
         return Err(DropReason::NoTunnelKey.into());
     }
     let (vni, node) = (key as u32, Be32::new((key >> 32) as u32));
-    if is_peer(node) { from_peer(skb, vni, node) } else { Err(DropReason::NotPeer.into()) }
+    if is_peer(node) {
+        from_peer(skb, vni, node)
+    } else {
+        Err(DropReason::NotPeer.into())
+    }
 }
 
 /// Returns whether `node` is the tunnel address of another cluster node.
@@ -88,7 +92,11 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return probe::receive_check(&mut packet, node, config);
     }
     early_fragments::keep(&mut packet, node);
-    let decrypted = if encryption::is_decrypted(skb) { flow_cache::DECRYPTED } else { 0 };
+    let decrypted = if encryption::is_decrypted(skb) {
+        flow_cache::DECRYPTED
+    } else {
+        0
+    };
     flow_cache::note_arrival(&packet, flow_cache::tunnel_origin(vni) | decrypted, node)?;
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
@@ -123,7 +131,11 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
     }
     let key = packet.key();
     let has_ports = !matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other);
-    let flow = if has_ports { ownership::find_for_sender(&key, sender.id) } else { None };
+    let flow = if has_ports {
+        ownership::find_for_sender(&key, sender.id)
+    } else {
+        None
+    };
     if target.policy != 0 {
         if !overlay::is_sent_by(packet.skb, sender.id) {
             return Err(DropReason::SourceElsewhere.into());
@@ -259,7 +271,11 @@ fn tunnel_key(skb: Skb) -> u64 {
     let size = size_of::<bpf_tunnel_key>() as u32;
     // SAFETY: `skb.0` is the context of the running program, and `size` is the size of `key`.
     if unsafe { bpf_skb_get_tunnel_key(skb.0, &raw mut key, size, 0) } != 0 {
-        return if skb.is_replayed() { skb.replayed_tunnel() } else { 0 };
+        return if skb.is_replayed() {
+            skb.replayed_tunnel()
+        } else {
+            0
+        };
     }
     // SAFETY: the helper was called without `BPF_F_TUNINFO_IPV6`, so the kernel has written the IPv4 members of both
     // unions.

@@ -82,8 +82,11 @@ fn to_caller(packet: &mut Packet, key: &FlowKey, flow: &Shared<Flow>) -> Result<
 /// Forwards a packet as the caller whose outbound alias is the packet's source address.
 #[inline(always)]
 fn to_backend(packet: &mut Packet, key: &FlowKey, flow: Option<&Shared<Flow>>) -> Result<Verdict, Reject> {
-    let caller =
-        packet.src.get().checked_sub(OUTBOUND_ALIASES).and_then(|index| TASK_INTERFACES.lookup(index));
+    let caller = packet
+        .src
+        .get()
+        .checked_sub(OUTBOUND_ALIASES)
+        .and_then(|index| TASK_INTERFACES.lookup(index));
     let caller = caller.ok_or(Reject::reset(DropReason::NoFlow))?;
     packet.sender = caller.endpoint;
     let (rewrite, backend);
@@ -120,8 +123,17 @@ fn start(
     let backend = backend.ok_or(Reject::reset(DropReason::NoEndpoint))?;
     check_policy(packet, caller, backend)?;
     let flow = conntrack::new_flow()?;
-    let src = if backend.id == caller.endpoint { caller.gateway } else { caller.address };
-    store!(flow, rewrite = Tuple { src, ..key.tuple }, partner_vni = caller.vni, backend = backend.id);
+    let src = if backend.id == caller.endpoint {
+        caller.gateway
+    } else {
+        caller.address
+    };
+    store!(
+        flow,
+        rewrite = Tuple { src, ..key.tuple },
+        partner_vni = caller.vni,
+        backend = backend.id
+    );
     store!(flow, kind = Kind::FromProxy as u8, opener = caller.endpoint);
     conntrack::open(packet, key, flow, now())?;
     Ok((flow.get().rewrite, backend))
@@ -129,7 +141,14 @@ fn start(
 
 #[inline(never)]
 fn is_target(task: &Endpoint, port: Be16) -> bool {
-    PROXY_TARGETS.get_ptr(&ProxyTarget { service: task.service, vni: task.vni, port, reserved: 0 }).is_some()
+    PROXY_TARGETS
+        .get_ptr(&ProxyTarget {
+            service: task.service,
+            vni: task.vni,
+            port,
+            reserved: 0,
+        })
+        .is_some()
 }
 
 /// Applies the `mesh.allow` of a local backend. The header has the caller's real address meanwhile, for the flow record

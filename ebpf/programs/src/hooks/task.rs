@@ -45,7 +45,9 @@ use crate::{dns, scratch};
 pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
     flow_cache::start_slow_path()?;
     let config = config()?;
-    let interface = TASK_INTERFACES.lookup(skb.ifindex()).ok_or(DropReason::UnknownInterface)?;
+    let interface = TASK_INTERFACES
+        .lookup(skb.ifindex())
+        .ok_or(DropReason::UnknownInterface)?;
     let frame = Frame::read(skb)?;
     if !interface.has_mac(frame.smac) {
         return Err(DropReason::SpoofedMac.into());
@@ -87,7 +89,11 @@ fn from_address(
         return Err(DropReason::FragmentUnknown.into());
     }
     // The source MAC address ends with the endpoint's ID.
-    flow_cache::note_arrival(&packet, flow_cache::from_task(skb.ifindex()), Be32::new(interface.endpoint))?;
+    flow_cache::note_arrival(
+        &packet,
+        flow_cache::from_task(skb.ifindex()),
+        Be32::new(interface.endpoint),
+    )?;
     let reject = match send(&mut packet, interface, config) {
         Ok(verdict) => {
             flow_cache::cache_verdict(&packet, &verdict);
@@ -152,7 +158,9 @@ fn send_plain(
         }
         return Err(Reject::unreachable(DropReason::Protocol, PROTOCOL));
     }
-    let Some(endpoint) = addressed(packet)? else { return Err(unknown_destination(packet, interface)) };
+    let Some(endpoint) = addressed(packet)? else {
+        return Err(unknown_destination(packet, interface));
+    };
     let role = Role::of_request(packet, false);
     policy::check_caller(packet, endpoint.policy, interface.endpoint, role)?;
     if interface.policy != 0 && packet.is_ping() {
@@ -188,7 +196,10 @@ fn unknown_destination(packet: &Packet, interface: &TaskInterface) -> Reject {
 
 #[inline(always)]
 fn frontend(packet: &Packet) -> Option<&'static Frontend> {
-    VIPS.lookup(EndpointKey { vni: packet.vni, address: packet.dst })
+    VIPS.lookup(EndpointKey {
+        vni: packet.vni,
+        address: packet.dst,
+    })
 }
 
 /// Forwards a task's packet according to its conntrack entry, and creates the entry if none exists. The packet must be
@@ -245,7 +256,13 @@ fn reply(
     let through = flow.get().flags & REPLY_VIA_INGRESS != 0;
     let mut client = None;
     if kind == Kind::Published as u8 {
-        policy::check_client(packet, interface.policy, packet.tuple.sport.get(), rewrite.src, Role::Reply)?;
+        policy::check_client(
+            packet,
+            interface.policy,
+            packet.tuple.sport.get(),
+            rewrite.src,
+            Role::Reply,
+        )?;
     } else if kind == Kind::FromProxy as u8 {
         client = Some(lb::endpoint_by_id(flow.get().opener).ok_or(DropReason::NoEndpoint)?);
     } else {
@@ -267,7 +284,12 @@ fn reply(
         return ingress_reply::send(packet, node, through, interface.flags, config);
     }
     overlay::count_reverse(packet.skb, kind);
-    overlay::forward(packet, interface.flags, client.ok_or(DropReason::NoEndpoint)?, config)
+    overlay::forward(
+        packet,
+        interface.flags,
+        client.ok_or(DropReason::NoEndpoint)?,
+        config,
+    )
 }
 
 /// Applies NAT to a packet that travels from a flow's client to its server, and forwards the packet. `new` holds the
@@ -285,7 +307,7 @@ fn follow(
     config: &NodeConfig,
 ) -> Result<Verdict, Reject> {
     if kind == Kind::Egress as u8 {
-        return egress::send(packet, new, config);
+        return egress::send(packet, new, interface, config);
     }
     if kind == Kind::Vip as u8 {
         let own = packet.tuple.src == backend.address;
@@ -327,7 +349,11 @@ fn start(
             } else {
                 rule = hold::of_caller(packet, frontend, interface)?;
                 let backend = lb::select_backend(frontend, key, Balance::RoundRobin);
-                (backend.ok_or_else(|| hold::no_backend(rule))?, Kind::Vip, frontend.service)
+                (
+                    backend.ok_or_else(|| hold::no_backend(rule))?,
+                    Kind::Vip,
+                    frontend.service,
+                )
             }
         }
         None => match addressed(packet)? {
@@ -352,7 +378,13 @@ fn start(
     };
     let mut partner_vni = packet.vni;
     if kind == Kind::Egress {
-        rule = policy::check_egress(packet, interface.policy, 0, rewrite.src == TASK_CLIENT, Role::Opening)?;
+        rule = policy::check_egress(
+            packet,
+            interface.policy,
+            0,
+            rewrite.src == TASK_CLIENT,
+            Role::Opening,
+        )?;
         partner_vni = INGRESS_VNI;
     } else if kind == Kind::ToProxy {
         partner_vni = PROXY_VNI;

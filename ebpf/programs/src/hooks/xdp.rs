@@ -90,7 +90,9 @@ impl XdpFrame {
 /// Processes a received frame and returns the XDP action.
 #[inline(always)]
 pub fn from_uplink(frame: XdpFrame) -> u32 {
-    let Some(config) = CONFIG.get(0) else { return XDP_PASS };
+    let Some(config) = CONFIG.get(0) else {
+        return XDP_PASS;
+    };
     let written = if config.flags & XDP_TESTED == 0 {
         None
     } else if tunnel::can_decapsulate(frame, config) {
@@ -181,7 +183,16 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     let _guard = ReadSection::enter();
     let arrival = Shared::new(Arrival::now(packet.key));
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
-    let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
+    let key = FlowKey::new(
+        INGRESS_VNI,
+        Tuple {
+            src,
+            dst,
+            sport,
+            dport,
+        },
+        TCP,
+    );
     let frontend = ingress::published(&key.tuple, TCP, dst).filter(|frontend| frontend.is_public())?;
     let backend =
         hashed::backend(frontend, &key).filter(|backend| !encryption::applies(backend.flags, config))?;

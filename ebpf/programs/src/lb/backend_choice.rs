@@ -32,7 +32,11 @@ extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, def
         return by_method(frontend, method, hash(tuple));
     }
     let owner = ipv6::client(tuple.src);
-    let client = AffinityKey { service: frontend.service, frontend: frontend.round_robin, client: owner };
+    let client = AffinityKey {
+        service: frontend.service,
+        frontend: frontend.round_robin,
+        client: owner,
+    };
     let seen = now();
     let backend = match backend_of(&client, seen) {
         Some(backend) => backend,
@@ -40,7 +44,15 @@ extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, def
     };
     // Remember the client's backend for session affinity. If the insertion fails, the client's next flow is balanced
     // like that of a new client.
-    let _ = AFFINITIES.insert(&client, Affinity { seen, backend, reserved: 0 }, 0);
+    let _ = AFFINITIES.insert(
+        &client,
+        Affinity {
+            seen,
+            backend,
+            reserved: 0,
+        },
+        0,
+    );
     backend
 }
 
@@ -63,7 +75,11 @@ fn by_method(frontend: &Frontend, method: u16, hash: u32) -> u32 {
             let first = next_round_robin(frontend.round_robin) % count;
             let second = first + 1 + random() % (count - 1);
             let (first, second) = (at(offset, count, first), at(offset, count, second));
-            if connections(second) < connections(first) { second } else { first }
+            if connections(second) < connections(first) {
+                second
+            } else {
+                first
+            }
         }
         _ => at(offset, count, next_round_robin(frontend.round_robin)),
     }
@@ -112,9 +128,15 @@ pub fn count_connection(backend: u32, change: i32) {
 
 #[inline(always)]
 fn next_round_robin(index: u32) -> u32 {
-    let Some(count) = ROUND_ROBIN.get(index) else { return 0 };
+    let Some(count) = ROUND_ROBIN.get(index) else {
+        return 0;
+    };
     // If every node and CPU started at the same backend, long-lived connections would pile up on that backend.
-    let last = if count.get() == 0 { random() >> 1 } else { count.get() };
+    let last = if count.get() == 0 {
+        random() >> 1
+    } else {
+        count.get()
+    };
     count.set(last.wrapping_add(1));
     count.get()
 }

@@ -31,7 +31,11 @@ pub fn backend(frontend: &Frontend, key: &FlowKey) -> Option<&'static Endpoint> 
 /// the connection already exists on that node. Other segments get `REQUEST_MARK`.
 #[inline(always)]
 pub fn mark(flags: u8) -> u8 {
-    if is_mid_stream(flags) { SEARCH_MARK } else { REQUEST_MARK }
+    if is_mid_stream(flags) {
+        SEARCH_MARK
+    } else {
+        REQUEST_MARK
+    }
 }
 
 /// Returns whether this node has a conntrack entry for the packet's connection.
@@ -52,7 +56,9 @@ pub fn is_tracked(header: &Header, key: &FlowKey) -> bool {
 #[inline(never)]
 extern "C" fn remembers_connection(header: *const Header, key: *const FlowKey) -> i32 {
     // SAFETY: the only caller, `is_tracked`, passes references.
-    let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
+    let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else {
+        return 0;
+    };
     let Some(flow) = find(key) else { return 0 };
     let is_stale = if flow.get().flags & SEEKING_OWNER != 0 {
         header.is_syn()

@@ -32,16 +32,26 @@ pub fn of_caller(packet: &mut Packet, frontend: &Frontend, caller: &TaskInterfac
 #[inline(never)]
 extern "C" fn hold_mark(header: *const Header, frontend: *const Frontend, caller: u32) -> u32 {
     // SAFETY: both callers pass references.
-    let (Some(header), Some(frontend)) = (unsafe { (header.as_ref(), frontend.as_ref()) }) else { return 0 };
+    let (Some(header), Some(frontend)) = (unsafe { (header.as_ref(), frontend.as_ref()) }) else {
+        return 0;
+    };
     // The members of a cluster try their service's name while they start, and would wait for themselves.
     let may_hold = frontend.hold_until != 0 && caller != frontend.service && header.can_start_flow();
-    if may_hold && now() < frontend.hold_until { HELD } else { 0 }
+    if may_hold && now() < frontend.hold_until {
+        HELD
+    } else {
+        0
+    }
 }
 
 /// Returns the rejection of a packet that has no backend. `mark` is the result of [`of_client`] or [`of_caller`].
 #[inline(always)]
 pub fn no_backend(mark: u32) -> Reject {
-    if mark == HELD { DropReason::Held.into() } else { Reject::reset(DropReason::NoBackend) }
+    if mark == HELD {
+        DropReason::Held.into()
+    } else {
+        Reject::reset(DropReason::NoBackend)
+    }
 }
 
 /// Fails if the packet is a backend's refusal of a held flow. `flow` is the entry for replies.

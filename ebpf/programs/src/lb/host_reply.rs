@@ -21,7 +21,11 @@ pub fn is_own_client(address: Be32) -> bool {
 #[inline(always)]
 pub fn send(packet: &mut Packet) -> Result<Verdict, Reject> {
     if packet.dst == LOOPBACK_CLIENT {
-        let loopback_tuple = Tuple { src: LOOPBACK, dst: LOOPBACK, ..packet.tuple };
+        let loopback_tuple = Tuple {
+            src: LOOPBACK,
+            dst: LOOPBACK,
+            ..packet.tuple
+        };
         nat::rewrite(packet, &loopback_tuple)?;
     }
     count(packet.skb, Path::ReplyInject);

@@ -19,7 +19,9 @@ use crate::shared::{Lookup, Shared};
 /// must not answer in place of a dead one.
 #[inline(always)]
 pub fn frontend(packet: &Packet) -> Result<Option<&'static Frontend>, Reject> {
-    let Some(kept) = given_up(packet) else { return Ok(None) };
+    let Some(kept) = given_up(packet) else {
+        return Ok(None);
+    };
     if entry(packet.vni, packet.src).is_some_and(|sender| sender.frontend == kept.frontend) {
         return Err(Reject::reset(DropReason::NoEndpoint));
     }

@@ -73,9 +73,13 @@ pub fn next_owner(
 #[inline(never)]
 extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *const Frontend) -> u32 {
     // SAFETY: the pointers are valid, because the only caller, `next_owner`, creates them from references.
-    let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else { return 0 };
+    let (Some(header), Some(key)) = (unsafe { header.as_ref() }, unsafe { key.as_ref() }) else {
+        return 0;
+    };
     // SAFETY: `frontend` is valid, because the only caller, `next_owner`, creates it from a reference.
-    let Some(frontend) = (unsafe { frontend.as_ref() }) else { return 0 };
+    let Some(frontend) = (unsafe { frontend.as_ref() }) else {
+        return 0;
+    };
     let mut index = 0;
     if let Some(flow) = search_entry(key) {
         if !header.is_syn() && endpoint_by_id(flow.get().backend).is_some() {
@@ -85,7 +89,11 @@ extern "C" fn seek_owner(header: *const Header, key: *const FlowKey, frontend: *
         // Choose the next node to query in the search for this connection's backend. If `backend` is 0, the previous
         // node did not have the backend, and `number` holds the index of the next node. Otherwise restart at index 0,
         // because the list of nodes may have changed.
-        index = if flow.get().backend == 0 { flow.get().number } else { 0 };
+        index = if flow.get().backend == 0 {
+            flow.get().number
+        } else {
+            0
+        };
         let _ = REQUEST_FLOWS.remove(key);
     }
     if header.is_mid_stream() && index < u32::from(frontend.owners) {
@@ -122,7 +130,11 @@ fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Op
         return None;
     }
     let flow = &scratch::get().ok()?.flow;
-    flow.set(Flow { flags: SEEKING_OWNER, number: index, ..Flow::remote(key, task, frontend.service, now) });
+    flow.set(Flow {
+        flags: SEEKING_OWNER,
+        number: index,
+        ..Flow::remote(key, task, frontend.service, now)
+    });
     crate::conntrack::ends::set_ends(key, flow);
     allowances::admit_flow(key, flow);
     REQUEST_FLOWS.insert(key, flow, 0).ok()
@@ -130,7 +142,9 @@ fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Op
 
 #[inline(always)]
 fn search_entry(key: &FlowKey) -> Option<&'static Shared<Flow>> {
-    REQUEST_FLOWS.lookup(key).filter(|flow| flow.get().flags & SEEKING_OWNER != 0)
+    REQUEST_FLOWS
+        .lookup(key)
+        .filter(|flow| flow.get().flags & SEEKING_OWNER != 0)
 }
 
 /// Returns whether the packet belongs to a TCP connection whose backend runs on this node.
@@ -149,9 +163,20 @@ pub fn disown(packet: &Packet, node: Be32, config: &NodeConfig) -> Result<Verdic
         return Err(DropReason::NoFlow.into());
     }
     count(packet.skb, Path::NotOwned);
-    nat::set_macs(packet.skb, mac_of(config.data_path_addr), marked_mac(UNKNOWN_MARK, 0))?;
+    nat::set_macs(
+        packet.skb,
+        mac_of(config.data_path_addr),
+        marked_mac(UNKNOWN_MARK, 0),
+    )?;
     let mtu = overlay::tunnel_mtu(node, config);
-    overlay::encapsulate(packet, INGRESS_VNI, node, mtu, encryption::arrival_flags(packet.skb), config)
+    overlay::encapsulate(
+        packet,
+        INGRESS_VNI,
+        node,
+        mtu,
+        encryption::arrival_flags(packet.skb),
+        config,
+    )
 }
 
 /// Handles a client's packet that the peer `node` has sent back, because that peer does not run the connection's
@@ -226,7 +251,9 @@ pub fn follow_client(packet: &Packet, flow: &Shared<Flow>, node: Be32) -> Result
 extern "C" fn move_flow(header: *const Header, flow: *const Shared<Flow>, node: u32) -> i32 {
     // SAFETY: `header` and `flow` are valid, because the only caller, `follow_client`, creates both pointers from
     // references.
-    let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
+    let (Some(header), Some(flow)) = (unsafe { header.as_ref() }, unsafe { flow.as_ref() }) else {
+        return 1;
+    };
     let is_open = flow.get().kind == Kind::Published as u8 && flow.get().state == State::Established as u8;
     let now = now();
     if !is_open || !header.is_mid_stream() || now.saturating_sub(flow.get().seen) < SECOND {

@@ -31,7 +31,12 @@ pub fn translation(packet: &Packet, frontend: &Frontend) -> Option<Tuple> {
     }
     let dst = Be32::from_raw(frontend_alias(packet.skb.0, packet.header));
     let src = Be32::new(INBOUND_ALIASES | packet.skb.ifindex());
-    (dst != Be32::ZERO).then_some(Tuple { src, dst, sport: packet.tuple.sport, dport: Be16::new(PROXY_PORT) })
+    (dst != Be32::ZERO).then_some(Tuple {
+        src,
+        dst,
+        sport: packet.tuple.sport,
+        dport: Be16::new(PROXY_PORT),
+    })
 }
 
 /// Returns the alias of the packet's destination in network byte order, or 0 unless the packet opens a connection that
@@ -40,9 +45,18 @@ pub fn translation(packet: &Packet, frontend: &Frontend) -> Option<Tuple> {
 #[inline(never)]
 extern "C" fn frontend_alias(skb: *mut __sk_buff, header: *const Header) -> u32 {
     // SAFETY: the only caller, `translation`, passes a reference.
-    let Some(header) = (unsafe { header.as_ref() }).filter(|header| header.is_syn()) else { return 0 };
-    let key = ProxiedKey { vni: header.vni, address: header.dst, port: header.tuple.dport, reserved: 0 };
-    let Some(port) = PROXIED_PORTS.lookup(&key) else { return 0 };
+    let Some(header) = (unsafe { header.as_ref() }).filter(|header| header.is_syn()) else {
+        return 0;
+    };
+    let key = ProxiedKey {
+        vni: header.vni,
+        address: header.dst,
+        port: header.tuple.dport,
+        reserved: 0,
+    };
+    let Some(port) = PROXIED_PORTS.lookup(&key) else {
+        return 0;
+    };
     let is_steered = Skb(skb).ifindex() < ALIASED_INTERFACES
         && proxy().is_ok()
         && !policy::denies_caller(port.policy, header.sender, key.port)
@@ -54,7 +68,17 @@ extern "C" fn frontend_alias(skb: *mut __sk_buff, header: *const Header) -> u32 
 /// not counted here, because it is counted between the proxy and the task.
 #[inline(never)]
 pub fn denying_policy(vni: u32, address: Be32, port: Be16, caller: u32) -> u64 {
-    let policy =
-        PROXIED_PORTS.lookup(ProxiedKey { vni, address, port, reserved: 0 }).map_or(0, |it| it.policy);
-    if policy::denies_caller(policy, caller, port) { policy } else { 0 }
+    let policy = PROXIED_PORTS
+        .lookup(ProxiedKey {
+            vni,
+            address,
+            port,
+            reserved: 0,
+        })
+        .map_or(0, |it| it.policy);
+    if policy::denies_caller(policy, caller, port) {
+        policy
+    } else {
+        0
+    }
 }

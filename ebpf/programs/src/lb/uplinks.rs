@@ -40,8 +40,13 @@ pub fn note_request(skb: Skb, client: Be32, requested: Be32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_client(skb: *mut __sk_buff, client: u32, requested: u32) -> i32 {
-    let (skb, key) =
-        (Skb(skb), ClientKey { client: Be32::from_raw(client), requested: Be32::from_raw(requested) });
+    let (skb, key) = (
+        Skb(skb),
+        ClientKey {
+            client: Be32::from_raw(client),
+            requested: Be32::from_raw(requested),
+        },
+    );
     let elsewhere = own_address(key.requested).is_some_and(|own| own.ifindex != skb.ifindex());
     let is_new = elsewhere && ROUTED_CLIENTS.get_ptr(key).is_none();
     let is_routed = is_new && next_hop::interface(skb, key.requested, key.client) == skb.ifindex();
@@ -61,8 +66,13 @@ pub fn to_client(skb: Skb, client: Be32, requested: Be32) -> Option<u32> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn client_interface(skb: *mut __sk_buff, client: u32, requested: u32) -> u32 {
-    let key = ClientKey { client: Be32::from_raw(client), requested: Be32::from_raw(requested) };
-    let Some(own) = own_address(key.requested) else { return 0 };
+    let key = ClientKey {
+        client: Be32::from_raw(client),
+        requested: Be32::from_raw(requested),
+    };
+    let Some(own) = own_address(key.requested) else {
+        return 0;
+    };
     if own.ifindex == LOOPBACK_IFINDEX || ROUTED_CLIENTS.get_ptr(key).is_some() {
         next_hop::interface(Skb(skb), key.requested, key.client)
     } else {

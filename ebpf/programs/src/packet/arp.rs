@@ -58,7 +58,31 @@ pub fn from_dns(skb: Skb) -> Result<Verdict, Reject> {
 #[inline(always)]
 fn read(skb: Skb) -> Result<ArpRequest, DropReason> {
     let arp: [u8; 28] = skb.load(ETH_LEN).ok_or(DropReason::Runt)?;
-    let [h0, h1, h2, h3, h4, h5, h6, h7, m0, m1, m2, m3, m4, m5, s0, s1, s2, s3, .., t0, t1, t2, t3] = arp;
+    let [
+        h0,
+        h1,
+        h2,
+        h3,
+        h4,
+        h5,
+        h6,
+        h7,
+        m0,
+        m1,
+        m2,
+        m3,
+        m4,
+        m5,
+        s0,
+        s1,
+        s2,
+        s3,
+        ..,
+        t0,
+        t1,
+        t2,
+        t3,
+    ] = arp;
     if [h0, h1, h2, h3, h4, h5, h6, h7] != REQUEST {
         return Err(DropReason::ArpUnanswered);
     }

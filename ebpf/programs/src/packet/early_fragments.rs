@@ -43,7 +43,9 @@ pub fn keep(packet: &mut Packet, node: Be32) {
 extern "C" fn copy_fragment(skb: *mut __sk_buff, header: *mut Header, node: u32) -> i32 {
     // SAFETY: `header` is valid, because the only caller of this function (`keep`) creates the pointer from a
     // reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     i32::from(copy(&Packet::new(Skb(skb), header), Be32::from_raw(node)).is_none())
 }
 
@@ -67,7 +69,10 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
     // with softirqs disabled.
     let copy = unsafe { &mut *COPIED_FRAGMENT.get_ptr_mut(0)? };
     copy.key = packet.fragment_key();
-    copy.origin = Origin { ifindex: skb.ifindex(), node };
+    copy.origin = Origin {
+        ifindex: skb.ifindex(),
+        node,
+    };
     if node != Be32::ZERO && !encryption::is_decrypted(skb) {
         copy.origin.ifindex = CONFIG.get(0)?.vxlan_ifindex;
     }
@@ -92,7 +97,11 @@ fn copy(packet: &Packet, node: Be32) -> Option<()> {
 /// fragment has arrived.
 #[inline(always)]
 fn has_room(from_outside: bool) -> bool {
-    let share = if from_outside { RING_BYTES / 2 } else { RING_BYTES / 8 * 7 };
+    let share = if from_outside {
+        RING_BYTES / 2
+    } else {
+        RING_BYTES / 8 * 7
+    };
     EARLY_FRAGMENTS.query(u64::from(BPF_RB_AVAIL_DATA)) < u64::from(share)
 }
 
@@ -104,7 +113,11 @@ fn length(fragment: &EarlyFragment) -> Option<usize> {
     // SAFETY: the pointer comes from a local variable. The volatile read makes the compiler keep the bounds check
     // below, which the verifier needs.
     let last = unsafe { (&raw const last).read_volatile() };
-    if last < FRAME_MAX as u64 { Some(last as usize + 1) } else { None }
+    if last < FRAME_MAX as u64 {
+        Some(last as usize + 1)
+    } else {
+        None
+    }
 }
 
 /// Re-injects an IP fragment that arrived out of order and was buffered by the daemon. Copies the fragment from the

@@ -155,7 +155,9 @@ pub fn read_error(packet: &mut Packet) {
 #[inline(never)]
 extern "C" fn read_ipv6_error(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: the only caller, `read_error`, passes a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     i32::from(read_quote(&mut Packet::new(Skb(skb), header)).is_none())
 }
 
@@ -180,9 +182,16 @@ fn read_quote(packet: &mut Packet) -> Option<()> {
         return None;
     }
     read_addresses(packet.skb, packet.header, quote + DESTINATION, quote + SOURCE)?;
-    let (sport, dport) =
-        if is_ping { (Be16::ZERO, port([i0, i1])) } else { (port([d0, d1]), port([s0, s1])) };
-    packet.tuple = Tuple { sport, dport, ..packet.tuple };
+    let (sport, dport) = if is_ping {
+        (Be16::ZERO, port([i0, i1]))
+    } else {
+        (port([d0, d1]), port([s0, s1]))
+    };
+    packet.tuple = Tuple {
+        sport,
+        dport,
+        ..packet.tuple
+    };
     (packet.protocol, packet.kind) = (protocol, PacketKind::IcmpError);
     if is_link_local {
         packet.src = FIRST_HANDLE;
@@ -218,7 +227,11 @@ extern "C" fn write_address(skb: *mut __sk_buff, offset: u32, new: u32, is_quote
         return -1;
     };
     let difference = sum(&new.words, checksum::finish(sum(&old, 0)).into());
-    let written = if is_quoted == 0 { skb.overwrite(offset, new) } else { skb.store(offset, new) };
+    let written = if is_quoted == 0 {
+        skb.overwrite(offset, new)
+    } else {
+        skb.store(offset, new)
+    };
     written.map_or(-1, |()| (difference & 0x1_ffff).cast_signed())
 }
 
@@ -245,7 +258,9 @@ extern "C" fn write_ipv6(skb: *mut __sk_buff, src: u32, dst: u32, fields: u32) -
         skb.overwrite(ETH_LEN + offset, address).ok()?;
         Some(sum(&address.words, seed))
     };
-    let Some(addresses) = put(SOURCE, src, 0).and_then(|seed| put(DESTINATION, dst, seed)) else { return -1 };
+    let Some(addresses) = put(SOURCE, src, 0).and_then(|seed| put(DESTINATION, dst, seed)) else {
+        return -1;
+    };
     skb.overwrite(ETH_LEN, &[Be32::new(6 << 28), Be32::new(fields)])
         .map_or(-1, |()| (addresses & 0x1_ffff).cast_signed())
 }

@@ -28,10 +28,14 @@ const QUOTE: usize = 28;
 #[inline(never)]
 pub fn echo(packet: &mut Packet) -> Result<(), DropReason> {
     reverse(packet);
-    packet.skb.store(ETH_LEN + 12, &nat::pair(packet.src, packet.dst))?;
+    packet
+        .skb
+        .store(ETH_LEN + 12, &nat::pair(packet.src, packet.dst))?;
     packet.skb.store(packet.l4, &[0_u8])?;
     // Update the checksum for the change of the ICMP type from 8 to 0.
-    packet.skb.fix_checksum(packet.l4 + 2, u32::from(!0x0800_u16.to_be()), Cover::Body, false)?;
+    packet
+        .skb
+        .fix_checksum(packet.l4 + 2, u32::from(!0x0800_u16.to_be()), Cover::Body, false)?;
     count(packet.skb, Path::Echo);
     Ok(())
 }
@@ -58,7 +62,11 @@ extern "C" fn reject_packet(
     let (Some(header), Some(reject)) = (unsafe { header.as_mut() }, unsafe { reject.as_ref() }) else {
         return 0;
     };
-    i32::from(answer(&mut Packet::new(Skb(skb), header), reject, Be32::from_raw(source)))
+    i32::from(answer(
+        &mut Packet::new(Skb(skb), header),
+        reject,
+        Be32::from_raw(source),
+    ))
 }
 
 #[inline(always)]
@@ -69,9 +77,14 @@ fn answer(packet: &mut Packet, reject: &Reject, source: Be32) -> bool {
     let made = match reject.with {
         _ if !may_be_answered(packet) => Err(reject.reason),
         RejectWith::Nothing => Err(reject.reason),
-        RejectWith::Reset if packet.protocol == TCP => {
-            reset(packet, if reject.reason == DropReason::PolicyAllow { DENIED_WINDOW } else { 0 })
-        }
+        RejectWith::Reset if packet.protocol == TCP => reset(
+            packet,
+            if reject.reason == DropReason::PolicyAllow {
+                DENIED_WINDOW
+            } else {
+                0
+            },
+        ),
         RejectWith::Reset => error(packet, source, PORT, 0),
         RejectWith::Unreachable => error(packet, source, value as u8, 0),
         RejectWith::TooBig => error(packet, source, TOO_BIG, value.min(0xffff) as u16),
@@ -102,8 +115,9 @@ fn may_be_answered(packet: &Packet) -> bool {
 /// Turns a TCP segment into the matching RST in place (RFC 9293 section 3.10.7.1).
 #[inline(never)]
 fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
-    let payload =
-        (u32::from(packet.total) + ETH_LEN).wrapping_sub(packet.l4).wrapping_sub(u32::from(packet.tcp_len));
+    let payload = (u32::from(packet.total) + ETH_LEN)
+        .wrapping_sub(packet.l4)
+        .wrapping_sub(u32::from(packet.tcp_len));
     let phantom = u32::from(packet.flags & SYN != 0) + u32::from(packet.flags & FIN != 0);
     let (sequence, acknowledged, flags) = if packet.flags & ACK != 0 {
         (packet.ack, 0, RST)
@@ -121,8 +135,13 @@ fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
     };
     let ports = u32::from(packet.tuple.sport.get()) << 16 | u32::from(packet.tuple.dport.get());
     let control = 5 << 28 | u32::from(flags) << 16 | u32::from(window);
-    let mut made =
-        [Be32::new(ports), Be32::new(sequence), Be32::new(acknowledged), Be32::new(control), Be32::ZERO];
+    let mut made = [
+        Be32::new(ports),
+        Be32::new(sequence),
+        Be32::new(acknowledged),
+        Be32::new(control),
+        Be32::ZERO,
+    ];
     made[4] = Be32::from_raw(checksum::finish(sum(&made, pseudo)).into());
     packet.skb.overwrite(packet.l4, &made)?;
     packet.flags = flags;
@@ -151,7 +170,9 @@ fn ipv4_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(
     }
     reverse(packet);
     packet.src = source;
-    packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;
+    packet
+        .skb
+        .resize_to_overwrite(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;
     put_ipv4(packet, ICMP, 8 + QUOTE as u16)?;
     let mut icmp = [UNREACHABLE, code, 0, 0, 0, 0, 0, 0];
     icmp[6..8].copy_from_slice(&mtu.to_be_bytes());
@@ -173,7 +194,9 @@ fn ipv6_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(
     if !skb.load_into(ETH_LEN, head) {
         return Err(DropReason::Helper);
     }
-    quote.last_chunk_mut::<8>().map(|tail| skb.load_into(ETH_LEN + IPV6_QUOTE as u32 - 8, tail));
+    quote
+        .last_chunk_mut::<8>()
+        .map(|tail| skb.load_into(ETH_LEN + IPV6_QUOTE as u32 - 8, tail));
     reverse(packet);
     packet.src = source;
     skb.resize_to_overwrite(ETH_LEN + ipv6::HEADER_LEN + 8 + IPV6_QUOTE as u32)?;
@@ -195,7 +218,11 @@ fn ipv6_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(
 #[inline(always)]
 fn reverse(packet: &mut Packet) {
     let tuple = packet.tuple.reversed();
-    packet.tuple = Tuple { src: packet.dst, dst: packet.src, ..tuple };
+    packet.tuple = Tuple {
+        src: packet.dst,
+        dst: packet.src,
+        ..tuple
+    };
     packet.src = packet.tuple.src;
     packet.dst = packet.tuple.dst;
 }
@@ -219,8 +246,18 @@ pub const fn ipv4_fields(total: u16, id: u16, fragment: u16, ttl: u8, protocol: 
 /// Writes an IPv4 header at `offset`.
 #[inline(never)]
 pub fn write_ipv4_header(skb: Skb, offset: u32, src: Be32, dst: Be32, fields: u64) -> Result<(), DropReason> {
-    let words = [0x4500_0000 | (fields >> 48) as u32, (fields >> 16) as u32, (fields as u32) << 16];
-    let mut ip = [Be32::new(words[0]), Be32::new(words[1]), Be32::new(words[2]), src, dst];
+    let words = [
+        0x4500_0000 | (fields >> 48) as u32,
+        (fields >> 16) as u32,
+        (fields as u32) << 16,
+    ];
+    let mut ip = [
+        Be32::new(words[0]),
+        Be32::new(words[1]),
+        Be32::new(words[2]),
+        src,
+        dst,
+    ];
     ip[2] = Be32::new(words[2] | u32::from(u16::from_be(checksum::finish(sum(&ip, 0)))));
     skb.overwrite(offset, &ip)
 }
@@ -230,7 +267,11 @@ pub fn write_ipv4_header(skb: Skb, offset: u32, src: Be32, dst: Be32, fields: u6
 fn put_ipv6(packet: &mut Packet, protocol: u8, length: u16) -> Result<u32, DropReason> {
     (packet.l4, packet.total) = (ETH_LEN + ipv6::HEADER_LEN, ipv6::HEADER_LEN as u16 + length);
     packet.fragment = DONT_FRAGMENT;
-    let addresses =
-        ipv6::write_header(packet.skb, packet.src, packet.dst, ipv6::fields(length, protocol, TTL))?;
+    let addresses = ipv6::write_header(
+        packet.skb,
+        packet.src,
+        packet.dst,
+        ipv6::fields(length, protocol, TTL),
+    )?;
     Ok(addresses + checksum::pseudo([0; 4], [0; 4], protocol, length))
 }

@@ -21,7 +21,11 @@ const IP_SRC: u32 = ETH_LEN + 12;
 /// packet, so that the receiver recognises it. Fails if a BPF helper fails.
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
-    if rewrite_packet(packet.skb.0, packet.header, new) == 0 { Ok(()) } else { Err(DropReason::Helper) }
+    if rewrite_packet(packet.skb.0, packet.header, new) == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::Helper)
+    }
 }
 
 /// Implements [`rewrite`] as a BPF global function, so that the verifier checks the code only once. Returns 0 on
@@ -30,7 +34,9 @@ pub fn rewrite(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
 #[inline(never)]
 extern "C" fn rewrite_packet(skb: *mut __sk_buff, header: *mut Header, new: *const Tuple) -> i32 {
     // SAFETY: the pointers are valid, because the only caller, `rewrite`, creates them from references.
-    let (Some(header), Some(new)) = (unsafe { header.as_mut() }, unsafe { new.as_ref() }) else { return 1 };
+    let (Some(header), Some(new)) = (unsafe { header.as_mut() }, unsafe { new.as_ref() }) else {
+        return 1;
+    };
     i32::from(change(&mut Packet::new(Skb(skb), header), new).is_err())
 }
 
@@ -47,8 +53,11 @@ fn change(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
             outer.src = packet.src;
         }
     }
-    let addresses =
-        if packet.is_ipv6() { rewrite_ipv6(packet, &outer) } else { rewrite_ipv4(packet, &outer) }?;
+    let addresses = if packet.is_ipv6() {
+        rewrite_ipv6(packet, &outer)
+    } else {
+        rewrite_ipv4(packet, &outer)
+    }?;
     if packet.kind == PacketKind::Transport {
         rewrite_transport(packet, new, addresses)?;
     } else if packet.protocol == ICMP && !matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment)
@@ -79,9 +88,16 @@ fn rewrite_ipv4(packet: &Packet, new: &Tuple) -> Result<u32, DropReason> {
 #[inline(always)]
 fn rewrite_ipv6(packet: &Packet, new: &Tuple) -> Result<u32, DropReason> {
     let addresses = ipv6::replace_address(packet.skb, ETH_LEN + ipv6::SOURCE, [packet.src, new.src], false)?
-        + ipv6::replace_address(packet.skb, ETH_LEN + ipv6::DESTINATION, [packet.dst, new.dst], false)?;
+        + ipv6::replace_address(
+            packet.skb,
+            ETH_LEN + ipv6::DESTINATION,
+            [packet.dst, new.dst],
+            false,
+        )?;
     if packet.kind != PacketKind::Transport && packet.is_head() {
-        packet.skb.fix_checksum(packet.l4 + 2, addresses, Cover::Pseudo, false)?;
+        packet
+            .skb
+            .fix_checksum(packet.l4 + 2, addresses, Cover::Pseudo, false)?;
     }
     Ok(addresses)
 }
@@ -123,9 +139,17 @@ fn rewrite_transport(packet: &Packet, new: &Tuple, addresses: u32) -> Result<(),
 /// Rewrites the identifier of a ping. One port of the tuple holds the identifier, and the other is 0.
 #[inline(always)]
 fn rewrite_echo(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
-    let (from, to) = (packet.tuple.sport.raw() | packet.tuple.dport.raw(), new.sport.raw() | new.dport.raw());
+    let (from, to) = (
+        packet.tuple.sport.raw() | packet.tuple.dport.raw(),
+        new.sport.raw() | new.dport.raw(),
+    );
     packet.skb.store(packet.l4 + 4, &to)?;
-    packet.skb.fix_checksum(packet.l4 + 2, u32::from(!from) + u32::from(to), Cover::Body, false)
+    packet.skb.fix_checksum(
+        packet.l4 + 2,
+        u32::from(!from) + u32::from(to),
+        Cover::Body,
+        false,
+    )
 }
 
 /// Applies NAT to the original packet that is embedded in an ICMP error. The embedded packet gets the addresses and
@@ -135,8 +159,10 @@ fn rewrite_echo(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
 fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
     let (skb, at) = (packet.skb, packet.l4 + 8);
     let (was, about) = (packet.tuple.reversed(), new.reversed());
-    let (mut addresses, mut l4) =
-        (difference(was.src, about.src) + difference(was.dst, about.dst), at + IP_LEN);
+    let (mut addresses, mut l4) = (
+        difference(was.src, about.src) + difference(was.dst, about.dst),
+        at + IP_LEN,
+    );
     // The change of the addresses that no IP header checksum makes up for.
     let mut uncovered = 0;
     if packet.is_ipv6() {
@@ -176,7 +202,11 @@ pub fn clamp_mss(packet: &mut Packet, mtu: impl FnOnce() -> u32) -> Result<(), D
     if packet.kind != PacketKind::Transport || packet.protocol != TCP || packet.flags & SYN == 0 {
         return Ok(());
     }
-    if clamp_packet(packet.skb.0, packet.header, mtu()) == 0 { Ok(()) } else { Err(DropReason::Helper) }
+    if clamp_packet(packet.skb.0, packet.header, mtu()) == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::Helper)
+    }
 }
 
 /// Implements [`clamp_mss`] as a BPF global function, so that the verifier checks the code only once. Returns 0 on
@@ -185,7 +215,9 @@ pub fn clamp_mss(packet: &mut Packet, mtu: impl FnOnce() -> u32) -> Result<(), D
 #[inline(never)]
 extern "C" fn clamp_packet(skb: *mut __sk_buff, header: *mut Header, mtu: u32) -> i32 {
     // SAFETY: `header` is valid, because the only caller, `clamp_mss`, creates it from a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     i32::from(clamp(&Packet::new(Skb(skb), header), mtu).is_err())
 }
 
@@ -200,7 +232,9 @@ fn clamp(packet: &Packet, mtu: u32) -> Result<(), DropReason> {
         if at + 4 > end {
             break;
         }
-        let Some([kind, len, high, low]) = packet.skb.load::<4>(at) else { break };
+        let Some([kind, len, high, low]) = packet.skb.load::<4>(at) else {
+            break;
+        };
         match (kind, len) {
             (0, _) | (2.., ..2) => break,
             (1, _) => at += 1,
@@ -224,14 +258,23 @@ fn lower_mss(packet: &Packet, at: u32, announced: u16, limit: u16) -> Result<(),
         (from, to) = (from.swap_bytes(), to.swap_bytes());
     }
     count(packet.skb, Path::MssClamped);
-    packet.skb.fix_checksum(packet.l4 + 16, u32::from(!from) + u32::from(to), Cover::Body, false)
+    packet.skb.fix_checksum(
+        packet.l4 + 16,
+        u32::from(!from) + u32::from(to),
+        Cover::Body,
+        false,
+    )
 }
 
 /// Sets the source and destination MAC addresses.
 #[inline(always)]
 pub fn set_macs(skb: Skb, src: [u8; 6], dst: [u8; 6]) -> Result<(), DropReason> {
     let halves = mac_halves(src, dst);
-    if skb.poke::<0, 6>(halves) { Ok(()) } else { skb.store(0, &halves) }
+    if skb.poke::<0, 6>(halves) {
+        Ok(())
+    } else {
+        skb.store(0, &halves)
+    }
 }
 
 /// Returns the first 12 bytes of an Ethernet header as 16-bit words. The first argument is the source MAC address, and
@@ -239,7 +282,14 @@ pub fn set_macs(skb: Skb, src: [u8; 6], dst: [u8; 6]) -> Result<(), DropReason> 
 #[inline(always)]
 pub fn mac_halves([s0, s1, s2, s3, s4, s5]: [u8; 6], [d0, d1, d2, d3, d4, d5]: [u8; 6]) -> [u16; 6] {
     let pair = |a, b| u16::from_ne_bytes([a, b]);
-    [pair(d0, d1), pair(d2, d3), pair(d4, d5), pair(s0, s1), pair(s2, s3), pair(s4, s5)]
+    [
+        pair(d0, d1),
+        pair(d2, d3),
+        pair(d4, d5),
+        pair(s0, s1),
+        pair(s2, s3),
+        pair(s4, s5),
+    ]
 }
 
 /// Swaps the source and destination MAC addresses.
@@ -253,14 +303,22 @@ pub fn swap_macs(skb: Skb) -> Result<(), DropReason> {
 /// `to` is the new one.
 #[inline(always)]
 pub fn difference(from: Be32, to: Be32) -> u32 {
-    if from == to { 0 } else { halves(!from.raw()) + halves(to.raw()) }
+    if from == to {
+        0
+    } else {
+        halves(!from.raw()) + halves(to.raw())
+    }
 }
 
 /// Returns the amount by which a checksum must be adjusted when a port changes. `from` is the old port, and `to` is the
 /// new one.
 #[inline(always)]
 pub fn difference16(from: Be16, to: Be16) -> u32 {
-    if from == to { 0 } else { u32::from(!from.raw()) + u32::from(to.raw()) }
+    if from == to {
+        0
+    } else {
+        u32::from(!from.raw()) + u32::from(to.raw())
+    }
 }
 
 #[inline(always)]

@@ -44,7 +44,14 @@ fn stamp() -> u32 {
 pub fn between(skb: Skb, source: Be32, address: Be32) -> Option<&'static Shared<NextHop>> {
     let hop = cache_slot(source, address)?;
     if !is_current(hop, source, address) {
-        store!(hop, address = address, source = source, since = stamp(), ifindex = 0, used = 0);
+        store!(
+            hop,
+            address = address,
+            source = source,
+            since = stamp(),
+            ifindex = 0,
+            used = 0
+        );
         resolve(skb, hop);
     }
     if hop.get().ifindex == 0 { None } else { Some(hop) }
@@ -74,7 +81,11 @@ pub fn interface(skb: Skb, source: Be32, address: Be32) -> u32 {
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     prepare(&mut fib, source, address);
-    if route(skb, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) { fib.ifindex } else { 0 }
+    if route(skb, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) {
+        fib.ifindex
+    } else {
+        0
+    }
 }
 
 /// Prepares `fib` for looking up the route from `source`, which may be 0, to `address`.
@@ -122,7 +133,14 @@ fn resolve(skb: Skb, hop: &Shared<NextHop>) {
     let (dst, src) = (fib.dmac, fib.smac);
     store!(
         hop,
-        macs = [pair(dst, 0), pair(dst, 2), pair(dst, 4), pair(src, 0), pair(src, 2), pair(src, 4)],
+        macs = [
+            pair(dst, 0),
+            pair(dst, 2),
+            pair(dst, 4),
+            pair(src, 0),
+            pair(src, 2),
+            pair(src, 4)
+        ],
         ifindex = fib.ifindex,
         ids = random()
     );
@@ -132,7 +150,10 @@ fn resolve(skb: Skb, hop: &Shared<NextHop>) {
 /// congruential generator, which avoids calling a BPF helper.
 #[inline(always)]
 pub fn next_id(hop: &Shared<NextHop>) -> u16 {
-    store!(hop, ids = hop.get().ids.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+    store!(
+        hop,
+        ids = hop.get().ids.wrapping_mul(1_664_525).wrapping_add(1_013_904_223)
+    );
     (hop.get().ids >> 16) as u16
 }
 

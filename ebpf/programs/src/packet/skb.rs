@@ -238,7 +238,12 @@ impl Skb {
     /// Does the work of [`Skb::peek`] for the offset `AT + shift`. Access is direct only if `shift` is 0.
     #[inline(always)]
     pub fn peek_after<const AT: usize, const N: usize>(self, shift: usize) -> Option<[u8; N]> {
-        const { assert!(AT.is_multiple_of(2) && N.is_multiple_of(2), "the offset and length must be even") };
+        const {
+            assert!(
+                AT.is_multiple_of(2) && N.is_multiple_of(2),
+                "the offset and length must be even"
+            );
+        };
         let (data, end) = self.linear();
         // Both branches read 16-bit words. Otherwise the compiler would spill each byte to its own stack slot.
         let mut halves = [0; N];
@@ -339,7 +344,9 @@ impl Skb {
     #[inline(never)]
     fn is_offloaded(self) -> bool {
         // The helper leaves the field unchanged only if the NIC will compute the checksum.
-        let Some(before) = self.load::<2>(0) else { return true };
+        let Some(before) = self.load::<2>(0) else {
+            return true;
+        };
         self.gso_size() != 0
             || self.fix_checksum(0, 1, Cover::Body, false).is_err()
             || self.load(0) == Some(before)
@@ -429,14 +436,23 @@ impl Skb {
 
 #[inline(always)]
 fn ok(result: i64) -> Result<(), DropReason> {
-    if result == 0 { Ok(()) } else { Err(DropReason::Helper) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::Helper)
+    }
 }
 
 /// Returns the ones' complement sum of `seed` and `data`, whose size must be a multiple of four. Pass the result to
 /// `mesh_abi::checksum::finish` to get an Internet checksum.
 #[inline(always)]
 pub fn sum<T: Copy, const N: usize>(data: &[T; N], seed: u32) -> u32 {
-    const { assert!(size_of::<[T; N]>().is_multiple_of(4), "bpf_csum_diff requires a multiple of 4 bytes") };
+    const {
+        assert!(
+            size_of::<[T; N]>().is_multiple_of(4),
+            "bpf_csum_diff requires a multiple of 4 bytes"
+        );
+    };
     let (words, size) = (data.as_ptr().cast_mut().cast(), size_of::<[T; N]>() as u32);
     // SAFETY: `bpf_csum_diff` only reads `size` bytes from `words`, which points to an array of that size.
     let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, size, seed) }.cast_unsigned() as u32;

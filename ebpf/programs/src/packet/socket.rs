@@ -20,7 +20,11 @@ pub fn has_receiver(skb: Skb, packet: &Tuple, protocol: u8) -> bool {
 /// Returns whether a TCP socket listens on `address` and `port` in the namespace with the ID `netns`.
 #[inline(always)]
 pub fn has_listener(skb: Skb, netns: i32, address: Be32, port: Be16) -> bool {
-    let mut tuple = Tuple { dst: address, dport: port, ..Tuple::default() };
+    let mut tuple = Tuple {
+        dst: address,
+        dport: port,
+        ..Tuple::default()
+    };
     let (size, netns) = (size_of::<Tuple>() as u32, i64::from(netns).cast_unsigned());
     // SAFETY: a `Tuple` has the layout of the IPv4 variant of `bpf_sock_tuple`.
     let socket = unsafe { bpf_sk_lookup_tcp(skb.0.cast(), (&raw mut tuple).cast(), size, netns, 0) };
@@ -43,12 +47,20 @@ pub fn mark(skb: Skb, packet: &Tuple, protocol: u8) -> u32 {
     let (tuple, mut size) = (&raw mut tuple, size_of::<Tuple>() as u32);
     if is_handle(packet.src) || is_handle(packet.dst) {
         for (index, short) in [packet.src, packet.dst].into_iter().enumerate() {
-            let Some(address) = ipv6::widen(short) else { return HELD_PORT_MARK };
+            let Some(address) = ipv6::widen(short) else {
+                return HELD_PORT_MARK;
+            };
             // SAFETY: the IPv6 variant starts with the two addresses.
             unsafe { tuple.cast::<Address>().add(index).write(*address) };
         }
         // SAFETY: the two ports follow the addresses.
-        unsafe { tuple.cast::<Address>().add(2).cast::<[Be16; 2]>().write([packet.sport, packet.dport]) };
+        unsafe {
+            tuple
+                .cast::<Address>()
+                .add(2)
+                .cast::<[Be16; 2]>()
+                .write([packet.sport, packet.dport]);
+        };
         size = size_of::<bpf_sock_tuple>() as u32;
     } else {
         // SAFETY: a `Tuple` has the layout of the IPv4 variant.

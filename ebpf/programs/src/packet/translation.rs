@@ -32,7 +32,9 @@ pub fn reply_to_ipv6(packet: &mut Packet) -> bool {
 #[inline(never)]
 extern "C" fn translate_reply(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: the only caller, `reply_to_ipv6`, passes a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 0 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 0;
+    };
     i32::from(widen(&mut Packet::new(Skb(skb), header)).is_some())
 }
 
@@ -57,8 +59,13 @@ fn widen(packet: &mut Packet) -> Option<()> {
         let has_more = packet.fragment & MORE_FRAGMENTS != 0;
         let offset = (packet.fragment & FRAGMENT_OFFSET) << 3 | u16::from(has_more);
         skb.resize_after_ip(FRAGMENT_LEN.cast_signed()).ok()?;
-        skb.overwrite(l4, &[packet.protocol.into(), offset.to_be(), 0, packet.id.raw()]).ok()?;
-        fields = ipv6::fields(packet.total - (IP_LEN - FRAGMENT_LEN) as u16, FRAGMENT, packet.ttl);
+        skb.overwrite(l4, &[packet.protocol.into(), offset.to_be(), 0, packet.id.raw()])
+            .ok()?;
+        fields = ipv6::fields(
+            packet.total - (IP_LEN - FRAGMENT_LEN) as u16,
+            FRAGMENT,
+            packet.ttl,
+        );
         l4 += FRAGMENT_LEN;
     }
     let new = ipv6::write_header(skb, packet.src, packet.dst, fields).ok()?;
@@ -68,7 +75,11 @@ fn widen(packet: &mut Packet) -> Option<()> {
 /// Turns a parsed IPv6 packet for a task into IPv4.
 #[inline(always)]
 pub fn to_ipv4(packet: &mut Packet) -> Result<(), DropReason> {
-    if translate_request(packet.skb.0, packet.header) == 0 { Ok(()) } else { Err(DropReason::Helper) }
+    if translate_request(packet.skb.0, packet.header) == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::Helper)
+    }
 }
 
 /// Implements [`to_ipv4`] as a BPF global function. Returns 0 on success.
@@ -76,10 +87,16 @@ pub fn to_ipv4(packet: &mut Packet) -> Result<(), DropReason> {
 #[inline(never)]
 extern "C" fn translate_request(skb: *mut __sk_buff, header: *mut Header) -> i32 {
     // SAFETY: the only caller, `to_ipv4`, passes a reference.
-    let Some(header) = (unsafe { header.as_mut() }) else { return 1 };
+    let Some(header) = (unsafe { header.as_mut() }) else {
+        return 1;
+    };
     let mut packet = Packet::new(Skb(skb), header);
     let is_error = matches!(packet.kind, PacketKind::IcmpError | PacketKind::Other);
-    i32::from(if is_error { narrow_error(&mut packet).is_none() } else { narrow(&packet).is_err() })
+    i32::from(if is_error {
+        narrow_error(&mut packet).is_none()
+    } else {
+        narrow(&packet).is_err()
+    })
 }
 
 #[inline(always)]
@@ -92,7 +109,13 @@ fn narrow(packet: &Packet) -> Result<(), DropReason> {
     }
     skb.change_protocol(ETH_IPV4)?;
     let total = (IP_LEN + packet.rest()) as u16;
-    let fields = ipv4_fields(total, packet.id.get(), packet.fragment, packet.ttl, packet.protocol);
+    let fields = ipv4_fields(
+        total,
+        packet.id.get(),
+        packet.fragment,
+        packet.ttl,
+        packet.protocol,
+    );
     write_ipv4_header(skb, ETH_LEN, packet.src, packet.dst, fields)?;
     fix_checksum(packet, ETH_LEN + IP_LEN, old, short_sum(packet))
 }
@@ -110,7 +133,12 @@ fn fix_checksum(packet: &Packet, l4: u32, old: u32, new: u32) -> Result<(), Drop
     }
     let is_udp = packet.protocol == UDP;
     let difference = u32::from(checksum::finish(old)) + new;
-    packet.skb.fix_checksum(l4 + if is_udp { 6 } else { 16 }, difference, Cover::Pseudo, is_udp)
+    packet.skb.fix_checksum(
+        l4 + if is_udp { 6 } else { 16 },
+        difference,
+        Cover::Pseudo,
+        is_udp,
+    )
 }
 
 /// Replaces an ICMPv6 error with "fragmentation needed" or "port unreachable".
@@ -122,7 +150,10 @@ fn narrow_error(packet: &mut Packet) -> Option<()> {
     let ports = u64::from_ne_bytes(skb.load(at)?);
     let (code, mtu) = if kind == PACKET_TOO_BIG {
         // Leave room for a fragment header.
-        (TOO_BIG, u16::from_be_bytes([high, low]).saturating_sub((HEADER_LEN + FRAGMENT_LEN - IP_LEN) as u16))
+        (
+            TOO_BIG,
+            u16::from_be_bytes([high, low]).saturating_sub((HEADER_LEN + FRAGMENT_LEN - IP_LEN) as u16),
+        )
     } else {
         (PORT, 0)
     };
@@ -134,7 +165,10 @@ fn narrow_error(packet: &mut Packet) -> Option<()> {
     write_ipv4_header(skb, quote, packet.tuple.dst, packet.tuple.src, fields).ok()?;
     skb.overwrite(quote + IP_LEN, &ports).ok()?;
     // The sum of the quoted IP header is zero.
-    let mut icmp = [Be32::new(u32::from_be_bytes([UNREACHABLE, code, 0, 0])), Be32::new(mtu.into())];
+    let mut icmp = [
+        Be32::new(u32::from_be_bytes([UNREACHABLE, code, 0, 0])),
+        Be32::new(mtu.into()),
+    ];
     let check = checksum::finish(sum(&icmp, sum(&[ports], 0)));
     icmp[0] = Be32::new(icmp[0].get() | u32::from(u16::from_be(check)));
     skb.overwrite(ETH_LEN + IP_LEN, &icmp).ok()

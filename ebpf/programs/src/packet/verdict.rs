@@ -53,7 +53,13 @@ impl Verdict {
 
     #[inline(always)]
     const fn new(action: Action, ifindex: u32) -> Self {
-        Self { action, ifindex, vni: 0, node: Be32::ZERO, max_size: UNLIMITED }
+        Self {
+            action,
+            ifindex,
+            vni: 0,
+            node: Be32::ZERO,
+            max_size: UNLIMITED,
+        }
     }
 
     /// Returns a verdict that delivers the packet into a task's network namespace. `ifindex` identifies the host's end
@@ -77,7 +83,13 @@ impl Verdict {
     /// fragments it.
     #[inline(always)]
     pub const fn tunnel(ifindex: u32, vni: u32, node: Be32, max_size: u32) -> Self {
-        Self { action: Action::Tunnel, ifindex, vni, node, max_size }
+        Self {
+            action: Action::Tunnel,
+            ifindex,
+            vni,
+            node,
+            max_size,
+        }
     }
 
     /// Returns a verdict that sends the packet to the TAP device `ifindex` to be encrypted.
@@ -126,7 +138,13 @@ impl Verdict {
     /// Encodes the verdict as the five integers that a flow cache entry stores.
     #[inline(always)]
     pub const fn words(&self) -> [u32; 5] {
-        [self.action as u32, self.ifindex, self.vni, self.node.raw(), self.max_size]
+        [
+            self.action as u32,
+            self.ifindex,
+            self.vni,
+            self.node.raw(),
+            self.max_size,
+        ]
     }
 
     /// Decodes a verdict from the five integers that the flow cache stores. This is the inverse of [`Self::words`].
@@ -139,7 +157,13 @@ impl Verdict {
             6 => Action::Encrypt,
             _ => Action::Pass,
         };
-        Self { action, ifindex, vni, node: Be32::from_raw(node), max_size }
+        Self {
+            action,
+            ifindex,
+            vni,
+            node: Be32::from_raw(node),
+            max_size,
+        }
     }
 
     /// Returns a verdict that injects the packet into the host's stack as if it had arrived on the interface `ifindex`.
@@ -180,7 +204,12 @@ pub enum RejectWith {
 impl Reject {
     #[inline(always)]
     const fn new(reason: DropReason, with: RejectWith, value: u32) -> Self {
-        Self { reason, with, value, _unset: 0 }
+        Self {
+            reason,
+            with,
+            value,
+            _unset: 0,
+        }
     }
 
     /// Creates a rejection that answers a TCP packet with an RST. Other packets are answered with an ICMP "port
@@ -258,7 +287,11 @@ pub fn count_number(skb: impl Buffer, path: u32) {
 #[inline(always)]
 pub fn count_bytes(path: u32, bytes: u32) {
     if let Some(count) = COUNTERS.get(path) {
-        store!(count, packets = count.get().packets + 1, bytes = count.get().bytes + u64::from(bytes));
+        store!(
+            count,
+            packets = count.get().packets + 1,
+            bytes = count.get().bytes + u64::from(bytes)
+        );
     }
 }
 
@@ -274,7 +307,13 @@ pub fn count_drop(reason: DropReason) {
 /// packet, also writes the verdict's `[action, ifindex, vni, node]` to `skb->cb`.
 #[inline(always)]
 pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
-    let Verdict { action, ifindex, vni, node, max_size } = verdict;
+    let Verdict {
+        action,
+        ifindex,
+        vni,
+        node,
+        max_size,
+    } = verdict;
     if action == Action::Pass {
         // Pass the packet on unchanged. `TC_ACT_UNSPEC` lets any other programs on this tc hook process it too.
         return TC_ACT_UNSPEC;
@@ -292,7 +331,11 @@ pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
             Action::Uplink => redirect_to_uplink(skb, ifindex),
             Action::Tunnel => {
                 skb.mark_own_tunnel();
-                let sent = if max_size == 0 { None } else { tunnel::send(skb, vni, node) };
+                let sent = if max_size == 0 {
+                    None
+                } else {
+                    tunnel::send(skb, vni, node)
+                };
                 match sent {
                     Some(result) => {
                         if result == i64::from(TC_ACT_SHOT) {

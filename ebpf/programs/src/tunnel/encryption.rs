@@ -39,20 +39,32 @@ pub fn arrival_flags(skb: Skb) -> u32 {
 /// Fails if the packet arrived in plaintext although the endpoint `id` requires encryption.
 #[inline(always)]
 pub fn check_arrival(skb: Skb, id: u32) -> Result<(), DropReason> {
-    if lacks_encryption(skb.0, id) == 0 { Ok(()) } else { Err(DropReason::Unencrypted) }
+    if lacks_encryption(skb.0, id) == 0 {
+        Ok(())
+    } else {
+        Err(DropReason::Unencrypted)
+    }
 }
 
 /// Fails if the packet arrived in plaintext although all tasks of the published port require encryption.
 #[inline(always)]
 pub fn check_port(skb: Skb, port: &Frontend) -> Result<(), DropReason> {
-    if port.flags & ENCRYPTED_ONLY == 0 || is_decrypted(skb) { Ok(()) } else { Err(DropReason::Unencrypted) }
+    if port.flags & ENCRYPTED_ONLY == 0 || is_decrypted(skb) {
+        Ok(())
+    } else {
+        Err(DropReason::Unencrypted)
+    }
 }
 
 /// Implements [`check_arrival`] as a BPF global function, so that the verifier checks the code only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn lacks_encryption(skb: *mut __sk_buff, id: u32) -> i32 {
-    let is_required = || ENDPOINTS_BY_ID.lookup(id).is_some_and(|endpoint| endpoint.flags & ENCRYPTED != 0);
+    let is_required = || {
+        ENDPOINTS_BY_ID
+            .lookup(id)
+            .is_some_and(|endpoint| endpoint.flags & ENCRYPTED != 0)
+    };
     i32::from(device() != 0 && !is_decrypted(Skb(skb)) && is_required())
 }
 
@@ -84,8 +96,13 @@ fn macs(skb: Skb) -> Option<[u16; 6]> {
 #[inline(never)]
 extern "C" fn address_frame(skb: *mut __sk_buff, vni: u32, node: u32) -> u32 {
     let skb = Skb(skb);
-    let Some([mark, d1, d2, _, s1, s2]) = macs(skb) else { return 0 };
-    let ([n0, n1], [v0, v1]) = (nat::halves_of(Be32::from_raw(node)), nat::halves_of(Be32::new(vni)));
+    let Some([mark, d1, d2, _, s1, s2]) = macs(skb) else {
+        return 0;
+    };
+    let ([n0, n1], [v0, v1]) = (
+        nat::halves_of(Be32::from_raw(node)),
+        nat::halves_of(Be32::new(vni)),
+    );
     let new = if vni == INGRESS_VNI {
         [mark, n0, n1, s1 | s2, d1, d2]
     } else {
@@ -121,6 +138,10 @@ pub fn origin(skb: Skb) -> Option<(u32, Be32)> {
     let [mark, n0, n1, _, v0, v1] = macs(skb)?;
     let word = |first: u16, second: u16| Be32::from_raw(u32::from(first) | u32::from(second) << 16);
     // Higher bits would select a node-local network.
-    let vni = if mark == BETWEEN_TASKS { word(v0, v1).get() & 0x00ff_ffff } else { INGRESS_VNI };
+    let vni = if mark == BETWEEN_TASKS {
+        word(v0, v1).get() & 0x00ff_ffff
+    } else {
+        INGRESS_VNI
+    };
     Some((vni, word(n0, n1)))
 }

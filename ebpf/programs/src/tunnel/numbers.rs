@@ -18,7 +18,9 @@ pub fn translate(packet: &mut Packet, mark: u8, config: &NodeConfig) -> Result<(
     if config.data_path_addr.bytes()[0] != ASSIGNED_NUMBER_PREFIX {
         return Ok(());
     }
-    let Some(&address) = EGRESS_SOURCES.lookup(&config.uplink_ifindex) else { return Ok(()) };
+    let Some(&address) = EGRESS_SOURCES.lookup(&config.uplink_ifindex) else {
+        return Ok(());
+    };
     let (mut new, number) = (packet.tuple, config.data_path_addr);
     match mark {
         // A request to 127.0.0.1 has had the number as its destination from the start.

@@ -50,7 +50,14 @@ pub fn forward(
         count(packet.skb, Path::OverlayOut);
     }
     nat::set_macs(packet.skb, task_mac(packet.sender), mac_of(endpoint.address))?;
-    encapsulate(packet, endpoint.vni, endpoint.node, mtu, endpoint.flags | sender_flags, config)
+    encapsulate(
+        packet,
+        endpoint.vni,
+        endpoint.node,
+        mtu,
+        endpoint.flags | sender_flags,
+        config,
+    )
 }
 
 /// Returns whether a tunnelled packet was sent by the endpoint `sender`, according to the endpoint ID in its inner
@@ -60,7 +67,9 @@ pub fn forward(
 /// yet, for example because meshd is stopped.
 #[inline(never)]
 pub fn is_sent_by(skb: Skb, sender: u32) -> bool {
-    let Some(mac) = skb.peek::<6, 6>() else { return false };
+    let Some(mac) = skb.peek::<6, 6>() else {
+        return false;
+    };
     if encryption::is_decrypted(skb) {
         [mac[0], mac[1]] == (sender as u16).to_be_bytes()
     } else {
@@ -84,7 +93,11 @@ fn size(packet: &Packet) -> u32 {
     if segment == 0 {
         return packet.total.into();
     }
-    let header = if packet.tcp_len == 0 { 8 } else { u32::from(packet.tcp_len) };
+    let header = if packet.tcp_len == 0 {
+        8
+    } else {
+        u32::from(packet.tcp_len)
+    };
     packet.l4 - ETH_LEN + header + segment
 }
 
@@ -94,7 +107,11 @@ fn size(packet: &Packet) -> u32 {
 pub fn fits(packet: &Packet, mtu: u32) -> Result<(), Reject> {
     // An IPv6 sender ignores a lower MTU.
     let mtu = mtu.max(u32::from(packet.is_ipv6()) * u32::from(MTU_MIN));
-    if size(packet) > mtu && packet.dont_fragment() { Err(Reject::too_big(mtu)) } else { Ok(()) }
+    if size(packet) > mtu && packet.dont_fragment() {
+        Err(Reject::too_big(mtu))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the verdict that tunnels the packet to `node`, encrypted if [`encryption::applies`] to `flags`. All task
@@ -112,7 +129,12 @@ pub fn encapsulate(
     if encryption::applies(flags, config) {
         return encryption::send(packet.skb, vni, node);
     }
-    Ok(Verdict::tunnel(config.vxlan_ifindex, vni, node, if size(packet) > mtu { 0 } else { mtu }))
+    Ok(Verdict::tunnel(
+        config.vxlan_ifindex,
+        vni,
+        node,
+        if size(packet) > mtu { 0 } else { mtu },
+    ))
 }
 
 /// Adds a reply to the `VipReverse` traffic counter if its flow was addressed to a service's virtual IP. `kind` is the

@@ -8,15 +8,15 @@ use mesh_abi::conntrack::UDP;
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::NodeConfig;
-use mesh_abi::probe::{CHECK_MARK, CHECK_VNI, PROBE_PORT};
+use mesh_abi::probe::{ACCEPTS_REPORT, CHECK_MARK, CHECK_VNI, PROBE_PORT, REPORT_LEN};
 use mesh_abi::{Be16, Be32};
 
 use crate::lb::uplinks::own_address;
-use crate::maps::{CONFIG, PEERS, PROBED_PEERS};
+use crate::maps::{CONFIG, PEERS, PROBED_PEERS, WITHDRAWALS};
 use crate::packet::buffer::Buffer;
-use crate::packet::skb::Skb;
+use crate::packet::skb::{Cover, Skb};
 use crate::packet::verdict::{Reject, Verdict, count};
-use crate::packet::{ETH_LEN, Packet, PacketKind, address, nat, socket};
+use crate::packet::{ETH_LEN, IP_LEN, Packet, PacketKind, address, nat, socket};
 use crate::shared::{Lookup, store};
 
 const PORT: Be16 = Be16::new(PROBE_PORT);
@@ -25,38 +25,90 @@ const PORT: Be16 = Be16::new(PROBE_PORT);
 /// the flow cache.
 const LENGTH: u16 = 36;
 
+/// Length of a reply with a withdrawal report in bytes, including its IP and UDP headers.
+const LENGTH_WITH_REPORT: u16 = LENGTH + REPORT_LEN as u16;
+
+/// Byte offsets of a probe's UDP header, its token and the report, from the start of the Ethernet frame.
+const UDP_AT: u32 = ETH_LEN + IP_LEN;
+const TOKEN_AT: u32 = UDP_AT + 8;
+const REPORT_AT: u32 = TOKEN_AT + 8;
+
 /// Returns whether the packet comes from a peer node and is either a liveness probe or a reply to one of this node's
-/// probes.
+/// probes. A reply can have any length, so that its flow never enters the flow cache.
 #[inline(always)]
 pub fn is_probe(packet: &Packet) -> bool {
-    packet.total == LENGTH
+    let has_probe_ports = if packet.tuple.dport == PORT {
+        packet.total == LENGTH
+    } else {
+        packet.tuple.sport == PORT
+    };
+    has_probe_ports
         && packet.protocol == UDP
         && packet.kind == PacketKind::Transport
-        && (packet.tuple.sport == PORT || packet.tuple.dport == PORT)
-        && CONFIG.get(0).is_some_and(|config| config.data_path_addr == packet.dst)
+        && CONFIG
+            .get(0)
+            .is_some_and(|config| config.data_path_addr == packet.dst)
         && PEERS.get_ptr(packet.src).is_some()
 }
 
 /// Echoes a liveness probe to its sender, or counts a reply to one of this node's probes.
 ///
-/// A reply is counted only if its payload is the token stored in `PROBED_PEERS`. Other replies are passed to the host,
+/// A reply is counted only if its payload starts with the token stored in `PROBED_PEERS`. Other replies are passed to the host,
 /// because they may belong to the daemon's own connectivity tests.
 #[inline(always)]
 pub fn receive(packet: &mut Packet) -> Result<Verdict, Reject> {
     if packet.tuple.sport == PORT {
-        return Ok(if count_reply(packet) { Verdict::DROP } else { Verdict::PASS });
+        return Ok(if count_reply(packet) {
+            Verdict::DROP
+        } else {
+            Verdict::PASS
+        });
     }
     let back = packet.tuple.reversed();
     nat::rewrite(packet, &back)?;
+    if packet.l4 == UDP_AT {
+        append_report(packet.skb)?;
+    }
     count(packet.skb, Path::Probe);
     Ok(Verdict::uplink(packet.skb.ifindex()))
 }
 
+/// Appends this node's withdrawal report to an echoed probe, if the report is not empty and the peer accepts it.
+#[inline(never)]
+fn append_report(skb: Skb) -> Result<(), DropReason> {
+    let Some(report) = WITHDRAWALS.get(0) else {
+        return Ok(());
+    };
+    if report.bytes[0][0] == 0 || skb.load(TOKEN_AT) != Some(ACCEPTS_REPORT) {
+        return Ok(());
+    }
+    if skb.resize(ETH_LEN + u32::from(LENGTH_WITH_REPORT)).is_err() {
+        // The kernel cannot extend every packet. A plain echo still shows that the node is up.
+        return Ok(());
+    }
+    skb.store(REPORT_AT, report)?;
+    skb.store(ETH_LEN + 2, &LENGTH_WITH_REPORT.to_be())?;
+    skb.store(UDP_AT + 4, &(LENGTH_WITH_REPORT - IP_LEN as u16).to_be())?;
+    let growth = u32::from((REPORT_LEN as u16).to_be());
+    skb.fix_ip_checksum(ETH_LEN + 10, growth)?;
+    skb.fix_checksum(UDP_AT + 6, growth, Cover::Pseudo, true)?;
+    skb.fix_checksum(UDP_AT + 6, growth, Cover::Body, true)
+}
+
+/// Counts a reply and stores its withdrawal report. Returns `false` if the reply lacks the token.
 #[inline(always)]
 fn count_reply(packet: &Packet) -> bool {
-    let Some(peer) = PROBED_PEERS.lookup(packet.src) else { return false };
+    let Some(peer) = PROBED_PEERS.lookup(packet.src) else {
+        return false;
+    };
     let counts = packet.skb.load(packet.l4 + 8).map(u64::from_ne_bytes) == Some(peer.get().token);
     if counts {
+        // SAFETY: the pointer is valid, and the reference ends with this block. meshd verifies the report's checksum,
+        // which detects a concurrent write.
+        let report = unsafe { &mut *(&raw mut (*peer.as_ptr()).report).cast::<[u8; REPORT_LEN]>() };
+        if packet.total != LENGTH_WITH_REPORT || !packet.skb.load_into(REPORT_AT, report) {
+            report[0] = 0;
+        }
         // Increment the peer's reply counter without an atomic operation. If two CPUs race, one increment is lost. That
         // is harmless, because the remaining increment still shows that the peer replied.
         store!(peer, answers = peer.get().answers + 1);

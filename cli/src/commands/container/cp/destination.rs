@@ -51,7 +51,10 @@ pub fn resolve_destination(
     match found {
         TargetKind::Directory => {
             let name = (!source.contents).then(|| source.name.to_owned());
-            Ok(Destination { directory: target.to_owned(), name })
+            Ok(Destination {
+                directory: target.to_owned(),
+                name,
+            })
         }
         TargetKind::File if source.is_directory => usage_error("cannot overwrite a file with a directory"),
         TargetKind::File if target.ends_with('/') => usage_error("not a directory"),
@@ -62,8 +65,13 @@ pub fn resolve_destination(
             let path = target.trim_end_matches('/');
             let (directory, name) = path
                 .rsplit_once('/')
-                .map_or((".".to_owned(), path), |(above, name)| (format!("{above}/"), name));
-            Ok(Destination { directory, name: Some(name.to_owned()) })
+                .map_or((".".to_owned(), path), |(above, name)| {
+                    (format!("{above}/"), name)
+                });
+            Ok(Destination {
+                directory,
+                name: Some(name.to_owned()),
+            })
         }
     }
 }
@@ -74,9 +82,19 @@ mod tests {
 
     #[test]
     fn destination_follows_docker_cp_rules() {
-        let file = CopySource { name: "a", is_directory: false, contents: false };
-        let directory = CopySource { is_directory: true, ..file };
-        let contents = CopySource { contents: true, ..directory };
+        let file = CopySource {
+            name: "a",
+            is_directory: false,
+            contents: false,
+        };
+        let directory = CopySource {
+            is_directory: true,
+            ..file
+        };
+        let contents = CopySource {
+            contents: true,
+            ..directory
+        };
         let to = |directory: &str, name| Some((directory.to_owned(), name));
         for (source, target, found, expected) in [
             (file, "/x", TargetKind::Nothing, to("/", Some("x"))),
@@ -102,6 +120,10 @@ mod tests {
     #[test]
     fn source_path_ending_in_dot_copies_only_directory_contents() {
         assert!(["/etc/.", ".", "/", "./."].into_iter().all(selects_contents));
-        assert!(!["/etc", "/etc/", "a.", "..", "/.x"].into_iter().any(selects_contents));
+        assert!(
+            !["/etc", "/etc/", "a.", "..", "/.x"]
+                .into_iter()
+                .any(selects_contents)
+        );
     }
 }

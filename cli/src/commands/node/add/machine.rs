@@ -46,14 +46,23 @@ impl Machine {
         match &package {
             Some(package) => copy(&session, package, output).await?,
             None => {
-                output.note(&format!("Using {}, because there is no package here", session.fact("meshd")));
+                output.note(&format!(
+                    "Using {}, because there is no package here",
+                    session.fact("meshd")
+                ));
             }
         }
         output.note("Checking the machine");
-        let mut machine = Self { session, package, report: PreflightReport::default() };
+        let mut machine = Self {
+            session,
+            package,
+            report: PreflightReport::default(),
+        };
         let script = machine.meshd(&[&["preflight".to_owned(), "--json".to_owned()], flags].concat());
-        let printed =
-            machine.session.run("run the preflight, which needs mesh 0.5.0 or newer,", &script).await?;
+        let printed = machine
+            .session
+            .run("run the preflight, which needs mesh 0.5.0 or newer,", &script)
+            .await?;
         machine.report = machine.decode(&printed)?;
         Ok(machine)
     }
@@ -61,7 +70,11 @@ impl Machine {
     /// Returns a script that runs the package's meshd, or else the installed one.
     pub fn meshd(&self, arguments: &[String]) -> String {
         let unpacked = format!("{}/meshd", self.session.fact("dir"));
-        let program = if self.package.is_some() { &unpacked } else { self.session.fact("meshd") };
+        let program = if self.package.is_some() {
+            &unpacked
+        } else {
+            self.session.fact("meshd")
+        };
         let arguments: Vec<_> = arguments.iter().map(|argument| quote(argument)).collect();
         format!("{READ_DEFAULTS}\nexec {} {}", quote(program), arguments.join(" "))
     }
@@ -69,7 +82,10 @@ impl Machine {
     /// Decodes the JSON in the last line that meshd has printed.
     pub fn decode<T: DeserializeOwned>(&self, printed: &str) -> Result<T, CliError> {
         serde_json::from_str(printed.lines().last().unwrap_or_default()).map_err(|error| {
-            CliError::InvalidResponse { host: self.session.name().to_owned(), reason: error.to_string() }
+            CliError::InvalidResponse {
+                host: self.session.name().to_owned(),
+                reason: error.to_string(),
+            }
         })
     }
 
@@ -79,13 +95,19 @@ impl Machine {
         let mut findings: Vec<_> = self.report.findings.iter().collect();
         let is_fatal = |finding: &&PreflightFinding| finding.is_failure && finding.missing_program.is_none();
         let mut downloaded = Ok(String::new());
-        if let Some(script) = self.package.as_ref().and_then(|package| package.format.download_script()) {
+        if let Some(script) = self
+            .package
+            .as_ref()
+            .and_then(|package| package.format.download_script())
+        {
             if findings.iter().any(is_fatal) {
                 // The package depends on runc, so there is no reason yet to install runc by hand.
                 findings.retain(|finding| finding.missing_program.as_deref() != Some("runc"));
             } else {
                 output.note("Downloading the package's dependencies");
-                downloaded = self.run_in_directory("get the package's dependencies", &script).await;
+                downloaded = self
+                    .run_in_directory("get the package's dependencies", &script)
+                    .await;
                 let simulation = downloaded.as_deref().unwrap_or_default();
                 findings.retain(|finding| !is_resolved(finding, simulation));
             }
@@ -114,9 +136,13 @@ impl Machine {
     pub async fn install(&self, output: &mut Output) -> Result<Client, CliError> {
         if let Some(package) = &self.package {
             output.note("Installing the package");
-            self.run_in_directory("install the package", &package.format.install_script()).await?;
+            self.run_in_directory("install the package", &package.format.install_script())
+                .await?;
         } else if !self.session.fact("systemd").is_empty() {
-            let script = format!("[ -S {} ] || systemctl enable --now meshd", quote(&self.report.socket));
+            let script = format!(
+                "[ -S {} ] || systemctl enable --now meshd",
+                quote(&self.report.socket)
+            );
             self.session.run("start meshd", &script).await?;
         }
         Ok(self.daemon())
@@ -129,14 +155,19 @@ impl Machine {
 
     async fn run_in_directory(&self, action: &str, script: &str) -> Result<String, CliError> {
         self.session
-            .run(action, &format!("cd {}; umask 022; {script}", quote(self.session.fact("dir"))))
+            .run(
+                action,
+                &format!("cd {}; umask 022; {script}", quote(self.session.fact("dir"))),
+            )
             .await
     }
 }
 
 /// Returns whether apt's `simulation` installs the program whose absence `finding` reports.
 fn is_resolved(finding: &PreflightFinding, simulation: &str) -> bool {
-    let mut installed = simulation.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let mut installed = simulation
+        .lines()
+        .filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
     installed.any(|name| Some(name) == finding.missing_program.as_deref())
 }
 
@@ -163,14 +194,17 @@ fn select_package(session: &Session, requested: Option<&Path>) -> Result<Option<
     if let Some(path) = requested {
         let package = Package::open(path)?;
         return match obstacle(package.format) {
-            Some(reason) => {
-                Err(CliError::Failed(format!("cannot install {} on {name}: {reason}", path.display())))
-            }
+            Some(reason) => Err(CliError::Failed(format!(
+                "cannot install {} on {name}: {reason}",
+                path.display()
+            ))),
             None => Ok(Some(package)),
         };
     }
-    let formats: Vec<_> =
-        [Format::Debian, Format::Tarball].into_iter().filter(|it| obstacle(*it).is_none()).collect();
+    let formats: Vec<_> = [Format::Debian, Format::Tarball]
+        .into_iter()
+        .filter(|it| obstacle(*it).is_none())
+        .collect();
     let found = Package::find(&formats, architecture);
     if found.is_some() || !installed.is_empty() {
         return Ok(found);
@@ -183,7 +217,9 @@ fn select_package(session: &Session, requested: Option<&Path>) -> Result<Option<
         ),
         None => obstacle(Format::Tarball).unwrap_or_default(),
     };
-    Err(CliError::Failed(format!("cannot install mesh on {name}: {reason}")))
+    Err(CliError::Failed(format!(
+        "cannot install mesh on {name}: {reason}"
+    )))
 }
 
 /// Copies the package to the session's directory and unpacks meshd there. Fails if it is for another architecture.
@@ -192,9 +228,12 @@ async fn copy(session: &Session, package: &Package, output: &mut Output) -> Resu
     package.check_architecture("", session.name(), architecture)?;
     let path = package.path.display().to_string();
     output.note(&format!("Copying {path} ({})", human_size(package.size)));
-    let file =
-        tokio::fs::File::open(&package.path).await.map_err(|source| CliError::File { path, source })?;
-    let unpacked = session.feed("unpack the package", &package.format.unpack_script(), file).await?;
+    let file = tokio::fs::File::open(&package.path)
+        .await
+        .map_err(|source| CliError::File { path, source })?;
+    let unpacked = session
+        .feed("unpack the package", &package.format.unpack_script(), file)
+        .await?;
     package.check_architecture(&unpacked, session.name(), architecture)
 }
 
@@ -204,13 +243,18 @@ mod tests {
 
     #[test]
     fn runtime_is_missing_unless_apt_installs_it() {
-        let missing =
-            |name: &str| PreflightFinding { missing_program: Some(name.to_owned()), ..Default::default() };
+        let missing = |name: &str| PreflightFinding {
+            missing_program: Some(name.to_owned()),
+            ..Default::default()
+        };
         let simulation =
             "Inst runc (1.1.15+ds1-2+b4 Debian:13.1/stable [amd64])\nInst mesh (0.5.0-1 local-deb [amd64])";
         assert!(is_resolved(&missing("runc"), simulation));
         assert!(!is_resolved(&missing("crun"), simulation));
-        assert!(!is_resolved(&missing("runc"), "Inst mesh (0.5.0-1 local-deb [amd64])"));
+        assert!(!is_resolved(
+            &missing("runc"),
+            "Inst mesh (0.5.0-1 local-deb [amd64])"
+        ));
         assert!(!is_resolved(&PreflightFinding::default(), simulation));
     }
 }

@@ -99,7 +99,11 @@ impl Package {
             }
         };
         let metadata = fs::metadata(path).map_err(|source| CliError::File { path: name, source })?;
-        Ok(Self { path: path.to_owned(), format, size: metadata.len() })
+        Ok(Self {
+            path: path.to_owned(),
+            format,
+            size: metadata.len(),
+        })
     }
 
     /// Looks for the package of meshctl's own version, in the first of `formats` that exists.
@@ -113,9 +117,16 @@ impl Package {
     /// `architecture`.
     pub fn check_architecture(&self, unpacked: &str, host: &str, architecture: &str) -> Result<(), CliError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        let named = name.split(['_', '-', '.']).filter(|word| ARCHITECTURES.iter().any(|it| it.0 == *word));
-        let found = unpacked.lines().filter_map(|line| line.strip_prefix("architecture "));
-        match named.chain(found.map(debian_architecture)).find(|claimed| *claimed != architecture) {
+        let named = name
+            .split(['_', '-', '.'])
+            .filter(|word| ARCHITECTURES.iter().any(|it| it.0 == *word));
+        let found = unpacked
+            .lines()
+            .filter_map(|line| line.strip_prefix("architecture "));
+        match named
+            .chain(found.map(debian_architecture))
+            .find(|claimed| *claimed != architecture)
+        {
             None => Ok(()),
             Some(other) => Err(CliError::Failed(format!(
                 "{name} is for the architecture {other}, but {host} is {architecture}, and was not changed; pass {} \
@@ -137,7 +148,9 @@ pub fn file_name(format: Format, architecture: &str) -> String {
 
 /// Converts the output of `uname -m` or an ELF machine number to Debian's name. Returns other text unchanged.
 pub fn debian_architecture(text: &str) -> &str {
-    let known = ARCHITECTURES.iter().find(|(_, kernel, elf)| [*kernel, *elf].contains(&text));
+    let known = ARCHITECTURES
+        .iter()
+        .find(|(_, kernel, elf)| [*kernel, *elf].contains(&text));
     known.map_or(text, |(debian, ..)| debian)
 }
 
@@ -148,25 +161,44 @@ mod tests {
     #[test]
     fn name_metadata_and_program_must_match_architecture() {
         let check = |name: &str, unpacked| {
-            let package = Package { path: name.into(), format: Format::Debian, size: 0 };
+            let package = Package {
+                path: name.into(),
+                format: Format::Debian,
+                size: 0,
+            };
             package
                 .check_architecture(unpacked, "n2", debian_architecture("x86_64"))
                 .map_err(|it| it.to_string())
         };
-        assert_eq!(check("arm64/mesh_1-1_amd64.deb", "motd\narchitecture amd64\narchitecture 62\n"), Ok(()));
+        assert_eq!(
+            check(
+                "arm64/mesh_1-1_amd64.deb",
+                "motd\narchitecture amd64\narchitecture 62\n"
+            ),
+            Ok(())
+        );
         for (name, unpacked) in [
             ("mesh_1-1_arm64.deb", ""),
             ("mesh.deb", "architecture arm64\narchitecture 62"),
             ("mesh_1-1_amd64.deb", "architecture amd64\narchitecture 183"),
         ] {
             let error = check(name, unpacked).unwrap_err();
-            assert!(error.contains("is for the architecture arm64, but n2 is amd64"), "{error}");
+            assert!(
+                error.contains("is for the architecture arm64, but n2 is amd64"),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn package_must_be_existing_deb_or_tarball() {
-        assert_eq!(Package::open(Path::new("mesh.rpm")).unwrap_err().exit_status(), 64);
-        assert!(matches!(Package::open(Path::new("/nonexistent.deb")), Err(CliError::File { .. })));
+        assert_eq!(
+            Package::open(Path::new("mesh.rpm")).unwrap_err().exit_status(),
+            64
+        );
+        assert!(matches!(
+            Package::open(Path::new("/nonexistent.deb")),
+            Err(CliError::File { .. })
+        ));
     }
 }

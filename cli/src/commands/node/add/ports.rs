@@ -60,8 +60,13 @@ pub async fn test(
 ) -> Result<(), CliError> {
     let name = machine.session.name();
     let addresses = machine.report.addresses.ok_or_else(|| machine.refusal())?;
-    let pair =
-        Pair { manager, name, addresses, local_addresses: &machine.report.local_addresses, is_manager };
+    let pair = Pair {
+        manager,
+        name,
+        addresses,
+        local_addresses: &machine.report.local_addresses,
+        is_manager,
+    };
     output.note(&format!("Testing the ports to and from {}", manager.hostname));
     let token = RandomState::new().hash_one(name);
     let outgoing = serde_json::json!(pair.instructions(token, Direction::ToManager)).to_string();
@@ -70,22 +75,36 @@ pub async fn test(
     if let Some(stdout) = &mut script.stdout {
         // If the script fails instead, `finish` reports its error.
         let mut lines = BufReader::new(stdout).lines();
-        while lines.next_line().await.is_ok_and(|line| line.is_some_and(|line| line != "ready")) {}
+        while lines
+            .next_line()
+            .await
+            .is_ok_and(|line| line.is_some_and(|line| line != "ready"))
+        {}
     }
-    let at_manager = cluster.http().post(PATH, &pair.instructions(token, Direction::FromManager)).await;
+    let at_manager = cluster
+        .http()
+        .post(PATH, &pair.instructions(token, Direction::FromManager))
+        .await;
     let at_machine = machine.decode(&machine.session.finish("test the ports", script).await?)?;
     let at_manager = at_manager?;
     let obstacles = pair.obstacles(&at_machine, &at_manager);
     for obstacle in &obstacles {
         output.note(&Described(&pair, obstacle, pair.nat_address(&at_manager)).to_string());
     }
-    if obstacles.is_empty() { Ok(()) } else { Err(machine.refusal()) }
+    if obstacles.is_empty() {
+        Ok(())
+    } else {
+        Err(machine.refusal())
+    }
 }
 
 impl Pair<'_> {
     /// Returns the instructions for the side that sends in `direction`.
     fn instructions(&self, token: u64, direction: Direction) -> PortTest {
-        let NodeAddresses { management, data_path } = self.receiver(direction).1;
+        let NodeAddresses {
+            management,
+            data_path,
+        } = self.receiver(direction).1;
         let mut hosts = vec![data_path];
         // The encrypted tunnel tries every address of a node, which includes a public one that NAT forwards.
         hosts.extend(Some(management.ip()).filter(|it| self.manager.is_encrypted && *it != data_path));
@@ -109,7 +128,11 @@ impl Pair<'_> {
 
     /// Returns the address at which the manager has seen the machine, if NAT has translated it.
     fn nat_address(&self, at_manager: &PortTestResult) -> Option<IpAddr> {
-        at_manager.arrivals.iter().map(|it| it.source).find(|source| !self.local_addresses.contains(source))
+        at_manager
+            .arrivals
+            .iter()
+            .map(|it| it.source)
+            .find(|source| !self.local_addresses.contains(source))
     }
 
     fn obstacles(&self, at_machine: &PortTestResult, at_manager: &PortTestResult) -> Vec<Obstacle> {
@@ -136,10 +159,17 @@ impl Pair<'_> {
             reason: reason.to_owned(),
         };
         let tcp_port = self.receiver(direction).1.management.port();
-        let tcp = sender.connect_error.iter().map(|error| blocked(tcp_port, "tcp", error));
-        let silent =
-            self.manager.udp_ports.iter().filter(|port| receiver.arrivals.iter().all(|it| it.port != **port));
-        tcp.chain(silent.map(|port| blocked(*port, "udp", "no packet arrived"))).collect()
+        let tcp = sender
+            .connect_error
+            .iter()
+            .map(|error| blocked(tcp_port, "tcp", error));
+        let silent = self
+            .manager
+            .udp_ports
+            .iter()
+            .filter(|port| receiver.arrivals.iter().all(|it| it.port != **port));
+        tcp.chain(silent.map(|port| blocked(*port, "udp", "no packet arrived")))
+            .collect()
     }
 }
 
@@ -150,7 +180,12 @@ impl fmt::Display for Described<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(pair, obstacle, nat_address) = self;
         let (direction, port, protocol, reason) = match obstacle {
-            Obstacle::Blocked { direction, port, protocol, reason } => (*direction, port, *protocol, reason),
+            Obstacle::Blocked {
+                direction,
+                port,
+                protocol,
+                reason,
+            } => (*direction, port, *protocol, reason),
             Obstacle::Nat(address) => {
                 return write!(
                     f,
@@ -160,15 +195,28 @@ impl fmt::Display for Described<'_> {
                 );
             }
         };
-        let select = |it: NodeAddresses| if protocol == "tcp" { it.management.ip() } else { it.data_path };
+        let select = |it: NodeAddresses| {
+            if protocol == "tcp" {
+                it.management.ip()
+            } else {
+                it.data_path
+            }
+        };
         let (to, addresses) = pair.receiver(direction);
         let (from, source) = match direction {
             Direction::ToManager => (pair.name, nat_address.unwrap_or(select(pair.addresses))),
             Direction::FromManager => (pair.manager.hostname.as_str(), select(pair.manager.addresses)),
         };
         let destination = SocketAddr::new(select(addresses), *port);
-        let (family, nft) = if source.is_ipv4() { ("ipv4", "ip") } else { ("ipv6", "ip6") };
-        writeln!(f, "FAILED: {port}/{protocol} is blocked from {from} to {to} at {destination} ({reason})")?;
+        let (family, nft) = if source.is_ipv4() {
+            ("ipv4", "ip")
+        } else {
+            ("ipv6", "ip6")
+        };
+        writeln!(
+            f,
+            "FAILED: {port}/{protocol} is blocked from {from} to {to} at {destination} ({reason})"
+        )?;
         if direction == Direction::FromManager && nat_address.is_some() {
             writeln!(
                 f,
@@ -197,13 +245,22 @@ mod tests {
 
     fn addresses(ip: &str) -> NodeAddresses {
         let data_path = ip.parse().unwrap();
-        NodeAddresses { management: SocketAddr::new(data_path, 2377), data_path }
+        NodeAddresses {
+            management: SocketAddr::new(data_path, 2377),
+            data_path,
+        }
     }
 
     fn seen(source: &str, ports: &[u16], is_connected: bool) -> PortTestResult {
         PortTestResult {
             connect_error: (!is_connected).then(|| "timed out".to_owned()),
-            arrivals: ports.iter().map(|&port| Arrival { port, source: source.parse().unwrap() }).collect(),
+            arrivals: ports
+                .iter()
+                .map(|&port| Arrival {
+                    port,
+                    source: source.parse().unwrap(),
+                })
+                .collect(),
         }
     }
 
@@ -214,7 +271,11 @@ mod tests {
         at_machine: &PortTestResult,
         at_manager: &PortTestResult,
     ) -> String {
-        let udp_ports = if is_encrypted { vec![7946] } else { vec![4789, 7946] };
+        let udp_ports = if is_encrypted {
+            vec![7946]
+        } else {
+            vec![4789, 7946]
+        };
         let manager = ManagerPorts {
             hostname: "n1".to_owned(),
             addresses: addresses("192.0.2.11"),
@@ -222,10 +283,17 @@ mod tests {
             is_encrypted,
         };
         let local_addresses = &[OWN.parse().unwrap()];
-        let pair =
-            Pair { manager: &manager, name: "n2", addresses: addresses(OWN), local_addresses, is_manager };
+        let pair = Pair {
+            manager: &manager,
+            name: "n2",
+            addresses: addresses(OWN),
+            local_addresses,
+            is_manager,
+        };
         let obstacles = pair.obstacles(at_machine, at_manager);
-        let texts = obstacles.iter().map(|it| Described(&pair, it, pair.nat_address(at_manager)).to_string());
+        let texts = obstacles
+            .iter()
+            .map(|it| Described(&pair, it, pair.nat_address(at_manager)).to_string());
         texts.collect::<Vec<_>>().join("\n")
     }
 
@@ -255,12 +323,23 @@ mod tests {
             judge(true, false, &nothing, &seen(OWN, &[7946], true)).contains("7946/udp is blocked from n1")
         );
         let unconnected = judge(true, false, &seen(OWN, &[], false), &translated);
-        assert!(unconnected.contains("from 203.0.113.7 to any port 2377"), "{unconnected}");
+        assert!(
+            unconnected.contains("from 203.0.113.7 to any port 2377"),
+            "{unconnected}"
+        );
     }
 
     #[test]
     fn nat_requires_encryption() {
-        let text = judge(false, false, &seen(OWN, &[], true), &seen(ROUTER, &[4789, 7946], false));
-        assert!(text.contains("--encryption on") && !text.contains("blocked"), "{text}");
+        let text = judge(
+            false,
+            false,
+            &seen(OWN, &[], true),
+            &seen(ROUTER, &[4789, 7946], false),
+        );
+        assert!(
+            text.contains("--encryption on") && !text.contains("blocked"),
+            "{text}"
+        );
     }
 }

@@ -27,7 +27,10 @@ pub async fn node_id(daemon: &Client) -> Result<String, CliError> {
             return Ok(state.node_id);
         }
         if Instant::now() > deadline {
-            return Err(timed_out(format!("the machine is {} ({})", state.local_node_state, state.error)));
+            return Err(timed_out(format!(
+                "the machine is {} ({})",
+                state.local_node_state, state.error
+            )));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -38,14 +41,20 @@ pub async fn wait(cluster: &Client, id: &str) -> Result<Node, CliError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let node = cluster.node(id).await?;
-        let is_reachable = node.manager_status.as_ref().is_some_and(|it| it.reachability == "reachable");
+        let is_reachable = node
+            .manager_status
+            .as_ref()
+            .is_some_and(|it| it.reachability == "reachable");
         let state = match node.status.state.as_str() {
             "ready" if is_reachable || node.spec.role != "manager" => return Ok(node),
             "ready" => "not a reachable manager".to_owned(),
             other => format!("{other} ({})", node.status.message),
         };
         if Instant::now() > deadline {
-            return Err(timed_out(format!("node {} is {state}", node.description.hostname)));
+            return Err(timed_out(format!(
+                "node {} is {state}",
+                node.description.hostname
+            )));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -53,7 +62,11 @@ pub async fn wait(cluster: &Client, id: &str) -> Result<Node, CliError> {
 
 fn timed_out(what: String) -> CliError {
     let hint = "run `systemctl status meshd` and `meshctl info` on the machine";
-    CliError::TimedOut { what, seconds: TIMEOUT.as_secs(), hint }
+    CliError::TimedOut {
+        what,
+        seconds: TIMEOUT.as_secs(),
+        hint,
+    }
 }
 
 /// Prints the problems of the network paths from the new node to all other nodes. The port test has covered only one
@@ -78,7 +91,11 @@ pub async fn warn_about_paths(daemon: &Client, output: &mut Output) {
 fn path_problems(status: &Status) -> Vec<String> {
     let mut problems = Vec::new();
     for path in status.paths.iter().flat_map(|node| &node.paths) {
-        problems.extend(path.problems.iter().map(|it| format!("path to {}: {it}", path.describe_peer())));
+        problems.extend(
+            path.problems
+                .iter()
+                .map(|it| format!("path to {}: {it}", path.describe_peer())),
+        );
     }
     problems
 }

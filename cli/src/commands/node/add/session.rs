@@ -69,7 +69,11 @@ impl Session {
         output.note(&format!("Connecting to {name}"));
         // A socket's path has at most 103 bytes on macOS, whose default temporary directory takes half of them.
         let control = tempfile::tempdir_in("/tmp").map_err(ssh_failed)?;
-        let options = ["-oControlMaster=yes", "-oControlPersist=no", "-oServerAliveInterval=30"];
+        let options = [
+            "-oControlMaster=yes",
+            "-oControlPersist=no",
+            "-oServerAliveInterval=30",
+        ];
         let mut master = Command::new("ssh")
             .args(options)
             .arg(control_option(&control))
@@ -79,10 +83,17 @@ impl Session {
             .spawn()
             .map_err(ssh_failed)?;
         let facts = read_facts(&mut master).await.ok_or_else(|| {
-            CliError::Failed(format!("cannot run commands on {name}; check that you can log in with ssh"))
+            CliError::Failed(format!(
+                "cannot run commands on {name}; check that you can log in with ssh"
+            ))
         })?;
-        let mut session =
-            Self { target: target.clone(), _master: master, control, facts, root: Root::Already };
+        let mut session = Self {
+            target: target.clone(),
+            _master: master,
+            control,
+            facts,
+            root: Root::Already,
+        };
         if session.fact("uid") != "0" {
             session.become_root(output).await?;
         }
@@ -142,7 +153,11 @@ impl Session {
 
     /// Closes the standard input of a script, and returns the rest of its standard output. Fails if the script fails.
     pub async fn finish(&self, action: &str, script: Child) -> Result<String, CliError> {
-        let ProcessOutput { status, stdout, stderr } = script.wait_with_output().await.map_err(ssh_failed)?;
+        let ProcessOutput {
+            status,
+            stdout,
+            stderr,
+        } = script.wait_with_output().await.map_err(ssh_failed)?;
         if status.success() {
             return Ok(String::from_utf8_lossy(&stdout).into_owned());
         }
@@ -150,7 +165,10 @@ impl Session {
         let lines: Vec<_> = errors.trim().lines().collect();
         let end = lines[lines.len().saturating_sub(ERROR_LINES)..].join("\n");
         let reason = if end.is_empty() { status.to_string() } else { end };
-        Err(CliError::Failed(format!("cannot {action} on {}: {reason}", self.name())))
+        Err(CliError::Failed(format!(
+            "cannot {action} on {}: {reason}",
+            self.name()
+        )))
     }
 
     /// Runs `script` as the SSH user in the temporary directory, with `input` as its standard input.
@@ -168,7 +186,9 @@ impl Session {
         };
         // The script's own error explains a broken pipe.
         let printed = self.finish(action, child).await?;
-        copied.map(|()| printed).map_err(|error| CliError::Failed(format!("cannot {action}: {error}")))
+        copied
+            .map(|()| printed)
+            .map_err(|error| CliError::Failed(format!("cannot {action}: {error}")))
     }
 
     fn as_root(&self, script: &str) -> SshCommand {
@@ -183,13 +203,19 @@ impl Session {
     fn command(&self, prefix: &str, script: &str, password: Option<&String>) -> SshCommand {
         let mut arguments = vec!["-oControlMaster=no".to_owned(), control_option(&self.control)];
         arguments.extend(self.target.arguments(format!("{prefix}{}", shell(script))));
-        SshCommand { arguments, first_line: password.map(|password| format!("{password}\n")) }
+        SshCommand {
+            arguments,
+            first_line: password.map(|password| format!("{password}\n")),
+        }
     }
 }
 
 async fn spawn(command: &SshCommand) -> io::Result<Child> {
     let mut ssh = Command::new("ssh");
-    ssh.args(&command.arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    ssh.args(&command.arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = ssh.spawn()?;
     if let (Some(stdin), Some(line)) = (&mut child.stdin, &command.first_line) {
         stdin.write_all(line.as_bytes()).await?;
@@ -224,7 +250,10 @@ pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "this function is passed to `map_err`")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "this function is passed to `map_err`"
+)]
 fn ssh_failed(error: io::Error) -> CliError {
     CliError::Failed(format!("cannot run ssh: {error}"))
 }
@@ -237,7 +266,10 @@ mod tests {
     fn quoted_text_survives_both_shells() {
         let text = "it's $(id) `id` \"a\" \\ ;\n*";
         let command = shell(&format!("printf %s {}", quote(text)));
-        let printed = std::process::Command::new("sh").args(["-c", &command]).output().unwrap();
+        let printed = std::process::Command::new("sh")
+            .args(["-c", &command])
+            .output()
+            .unwrap();
         assert_eq!(String::from_utf8(printed.stdout).unwrap(), text);
     }
 }

@@ -75,8 +75,10 @@ impl ContainerFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) {
         if let Some(name) = &self.log_driver {
             let options = self.log_opt.iter().cloned().collect();
-            spec.task_template.log_driver =
-                (!name.is_empty()).then(|| LogDriver { name: name.clone(), options });
+            spec.task_template.log_driver = (!name.is_empty()).then(|| LogDriver {
+                name: name.clone(),
+                options,
+            });
         }
         let container: &mut ContainerSpec = spec.task_template.container_spec.get_or_insert_default();
         for (field, value) in [
@@ -100,8 +102,16 @@ impl ContainerFlags {
         if let Some(bytes) = self.shm_size {
             container_labels::set_shm_size(&mut container.labels, bytes);
         }
-        move_capabilities(&self.cap_add, &mut container.capability_drop, &mut container.capability_add);
-        move_capabilities(&self.cap_drop, &mut container.capability_add, &mut container.capability_drop);
+        move_capabilities(
+            &self.cap_add,
+            &mut container.capability_drop,
+            &mut container.capability_add,
+        );
+        move_capabilities(
+            &self.cap_drop,
+            &mut container.capability_add,
+            &mut container.capability_drop,
+        );
         if let Some(ShellWords(entrypoint)) = &self.entrypoint {
             container.command.clone_from(entrypoint);
         }

@@ -55,7 +55,10 @@ pub struct ContainerListAddFlags(ContainerListFlags);
 /// The `service update` flags that remove entries from a container's list-valued settings, such as its mounts.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Container")]
-#[expect(clippy::struct_field_names, reason = "clap derives the flag names from the field names")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "clap derives the flag names from the field names"
+)]
 pub struct ContainerListRmFlags {
     /// Remove a mount by its target path
     #[arg(long, value_name = "TARGET")]
@@ -93,18 +96,25 @@ impl ContainerListFlags {
     /// Adds the values of the flags to the lists in the service spec.
     pub fn apply(&self, spec: &mut ServiceSpec) {
         let container: &mut ContainerSpec = spec.task_template.container_spec.get_or_insert_default();
-        container.mounts.retain(|existing| !self.mount.iter().any(|new| new.target == existing.target));
+        container
+            .mounts
+            .retain(|existing| !self.mount.iter().any(|new| new.target == existing.target));
         container.mounts.extend(self.mount.iter().cloned());
         add(&mut container.groups, &self.group);
         add(&mut container.hosts, &self.host);
         container.sysctls.extend(self.sysctl.iter().cloned());
-        container.ulimits.retain(|existing| !self.ulimit.iter().any(|new| new.name == existing.name));
+        container
+            .ulimits
+            .retain(|existing| !self.ulimit.iter().any(|new| new.name == existing.name));
         container.ulimits.extend(self.ulimit.iter().cloned());
         for device in &self.device {
             container_labels::add_device(&mut container.labels, device);
         }
         container.labels.extend(self.security_opt.iter().cloned());
-        if [&self.dns, &self.dns_option, &self.dns_search].iter().any(|given| !given.is_empty()) {
+        if [&self.dns, &self.dns_option, &self.dns_search]
+            .iter()
+            .any(|given| !given.is_empty())
+        {
             let config = container.dns_config.get_or_insert_default();
             add(&mut config.nameservers, &self.dns);
             add(&mut config.options, &self.dns_option);
@@ -124,16 +134,27 @@ impl ContainerListRmFlags {
     /// Removes the items that the `--*-rm` flags name, such as mounts and groups, from the service spec.
     pub fn apply(&self, spec: &mut ServiceSpec) {
         let container = spec.task_template.container_spec.get_or_insert_default();
-        container.mounts.retain(|existing| !self.mount_rm.contains(&existing.target));
+        container
+            .mounts
+            .retain(|existing| !self.mount_rm.contains(&existing.target));
         remove(&mut container.groups, &self.group_rm);
         remove(&mut container.hosts, &self.host_rm);
         container.sysctls.retain(|name, _| !self.sysctl_rm.contains(name));
-        container.ulimits.retain(|existing| !self.ulimit_rm.contains(&existing.name));
+        container
+            .ulimits
+            .retain(|existing| !self.ulimit_rm.contains(&existing.name));
         for device in &self.device_rm {
             container_labels::remove_device(&mut container.labels, device);
         }
-        container.labels.retain(|label, _| !self.security_opt_rm.contains(label));
-        if let Some(DnsConfig { nameservers, search, options }) = &mut container.dns_config {
+        container
+            .labels
+            .retain(|label, _| !self.security_opt_rm.contains(label));
+        if let Some(DnsConfig {
+            nameservers,
+            search,
+            options,
+        }) = &mut container.dns_config
+        {
             remove(nameservers, &self.dns_rm);
             remove(search, &self.dns_search_rm);
             remove(options, &self.dns_option_rm);
@@ -187,5 +208,7 @@ fn add_suffix(command: Command) -> Command {
         ("device", "device-add"),
         ("security_opt", "security-opt-add"),
     ];
-    NAMES.into_iter().fold(command, |command, (id, name)| command.mut_arg(id, |flag| flag.long(name)))
+    NAMES.into_iter().fold(command, |command, (id, name)| {
+        command.mut_arg(id, |flag| flag.long(name))
+    })
 }

@@ -36,7 +36,8 @@ impl ScheduleFlags {
             (SCHEDULE_OVERLAP, &self.overlap),
             (SCHEDULE_MISSED, &self.missed),
         ] {
-            spec.labels.extend(value.clone().map(|value| (key.to_owned(), value)));
+            spec.labels
+                .extend(value.clone().map(|value| (key.to_owned(), value)));
         }
     }
 }

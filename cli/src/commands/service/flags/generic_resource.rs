@@ -7,7 +7,10 @@ use mesh_api::engine::service::ServiceSpec;
 pub fn reservation(text: &str) -> Result<GenericResource, String> {
     let expected =
         || format!("invalid generic resource {text:?}: expected KIND=COUNT or KIND=NAME, such as gpu=2");
-    let (kind, value) = text.split_once('=').filter(|(kind, _)| !kind.is_empty()).ok_or_else(expected)?;
+    let (kind, value) = text
+        .split_once('=')
+        .filter(|(kind, _)| !kind.is_empty())
+        .ok_or_else(expected)?;
     match value.parse::<i64>() {
         Ok(count @ 1..) => Ok(GenericResource::discrete(kind, count)),
         Err(_) if !value.is_empty() => Ok(GenericResource::named(kind, value)),
@@ -38,8 +41,14 @@ fn reserved(spec: &mut ServiceSpec) -> &mut Vec<GenericResource> {
 }
 
 fn kind(resource: &GenericResource) -> &str {
-    let named = resource.named_resource_spec.as_ref().map(|named| named.kind.as_str());
-    let discrete = resource.discrete_resource_spec.as_ref().map(|discrete| discrete.kind.as_str());
+    let named = resource
+        .named_resource_spec
+        .as_ref()
+        .map(|named| named.kind.as_str());
+    let discrete = resource
+        .discrete_resource_spec
+        .as_ref()
+        .map(|discrete| discrete.kind.as_str());
     discrete.or(named).unwrap_or_default()
 }
 
@@ -50,7 +59,10 @@ mod tests {
     #[test]
     fn generic_resource_needs_kind_and_positive_count_or_name() {
         assert_eq!(reservation("gpu=2"), Ok(GenericResource::discrete("gpu", 2)));
-        assert_eq!(reservation("gpu=UUID1"), Ok(GenericResource::named("gpu", "UUID1")));
+        assert_eq!(
+            reservation("gpu=UUID1"),
+            Ok(GenericResource::named("gpu", "UUID1"))
+        );
         for bad in ["gpu", "=2", "gpu=", "gpu=0", "gpu=-1"] {
             assert!(reservation(bad).unwrap_err().contains("KIND=COUNT"), "{bad}");
         }
@@ -59,7 +71,13 @@ mod tests {
     #[test]
     fn new_reservation_replaces_existing_one_of_same_kind() {
         let mut spec = ServiceSpec::default();
-        add(&mut spec, &[GenericResource::discrete("gpu", 1), GenericResource::discrete("ssd", 1)]);
+        add(
+            &mut spec,
+            &[
+                GenericResource::discrete("gpu", 1),
+                GenericResource::discrete("ssd", 1),
+            ],
+        );
         add(&mut spec, &[GenericResource::discrete("gpu", 4)]);
         remove(&mut spec, &["ssd".to_owned()]);
         assert_eq!(reserved(&mut spec), &[GenericResource::discrete("gpu", 4)]);

@@ -13,7 +13,12 @@ use crate::parse::units;
 #[command(next_help_heading = "Health")]
 pub struct HealthFlags {
     /// Shell command to run to check health. An empty value restores the image's health check
-    #[arg(id = "health-cmd", long = "health-cmd", value_name = "COMMAND", conflicts_with = "health-http")]
+    #[arg(
+        id = "health-cmd",
+        long = "health-cmd",
+        value_name = "COMMAND",
+        conflicts_with = "health-http"
+    )]
     command: Option<String>,
     /// Check health with an HTTP request to PORT/PATH, such as 80/healthz. Status codes 200 to 399 are healthy. An
     /// empty value restores the image's health check
@@ -45,13 +50,17 @@ impl HealthFlags {
     /// flag.
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         if self.none && self.is_given() {
-            return Err(CliError::Usage("--no-healthcheck conflicts with --health-* options".to_owned()));
+            return Err(CliError::Usage(
+                "--no-healthcheck conflicts with --health-* options".to_owned(),
+            ));
         }
         let container = spec.task_template.container_spec.get_or_insert_default();
         if self.none {
             container.labels.remove(HEALTH_HTTP);
-            container.healthcheck =
-                Some(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() });
+            container.healthcheck = Some(Healthcheck {
+                test: vec!["NONE".to_owned()],
+                ..Healthcheck::default()
+            });
         } else if self.is_given() {
             self.apply_to_check(container);
         }
@@ -59,7 +68,13 @@ impl HealthFlags {
     }
 
     fn is_given(&self) -> bool {
-        let times = [self.interval, self.timeout, self.retries, self.start_period, self.start_interval];
+        let times = [
+            self.interval,
+            self.timeout,
+            self.retries,
+            self.start_period,
+            self.start_interval,
+        ];
         self.command.is_some() || self.http.is_some() || times.iter().any(Option::is_some)
     }
 
@@ -78,7 +93,11 @@ impl HealthFlags {
         match self.http.as_deref() {
             None => {}
             Some("") => drop(container.labels.remove(HEALTH_HTTP)),
-            Some(request) => drop(container.labels.insert(HEALTH_HTTP.to_owned(), request.to_owned())),
+            Some(request) => drop(
+                container
+                    .labels
+                    .insert(HEALTH_HTTP.to_owned(), request.to_owned()),
+            ),
         }
         for (field, value) in [
             (&mut check.interval, self.interval),
@@ -94,8 +113,14 @@ impl HealthFlags {
 
 /// Formats the health check as one line for `inspect --pretty`. Returns `None` if the container uses the image's check.
 pub fn summary(container: &ContainerSpec) -> Option<String> {
-    let test = container.healthcheck.as_ref().map_or(&[][..], |check| check.test.as_slice());
-    let http = container.labels.get(HEALTH_HTTP).map(|request| format!("HTTP {request}"));
+    let test = container
+        .healthcheck
+        .as_ref()
+        .map_or(&[][..], |check| check.test.as_slice());
+    let http = container
+        .labels
+        .get(HEALTH_HTTP)
+        .map(|request| format!("HTTP {request}"));
     http.or_else(|| Some(test.join(" ")).filter(|line| !line.is_empty()))
 }
 
@@ -125,9 +150,15 @@ mod tests {
         let mut known = ContainerSpec::default();
         if !test.is_empty() {
             let test = test.iter().copied().map(str::to_owned).collect();
-            known.healthcheck = Some(Healthcheck { test, interval: 7, ..Healthcheck::default() });
+            known.healthcheck = Some(Healthcheck {
+                test,
+                interval: 7,
+                ..Healthcheck::default()
+            });
         }
-        known.labels.extend(label.map(|label| (HEALTH_HTTP.to_owned(), label.to_owned())));
+        known
+            .labels
+            .extend(label.map(|label| (HEALTH_HTTP.to_owned(), label.to_owned())));
         let changed = changed(known, words).unwrap();
         let label = changed.labels.get(HEALTH_HTTP).cloned();
         (changed.healthcheck.unwrap_or_default().test, label)
@@ -139,20 +170,44 @@ mod tests {
 
     #[test]
     fn health_check_is_unchanged_when_flags_are_omitted() {
-        assert_eq!(changed(ContainerSpec::default(), &[]), Ok(ContainerSpec::default()));
+        assert_eq!(
+            changed(ContainerSpec::default(), &[]),
+            Ok(ContainerSpec::default())
+        );
         assert_eq!(check_after(&["CMD", "a"], None, &[]), test(&["CMD", "a"]));
     }
 
     #[test]
     fn setting_health_cmd_removes_http_health_check_and_vice_versa() {
         let http = |endpoint: &str| (Vec::new(), Some(endpoint.to_owned()));
-        assert_eq!(check_after(&[], None, &["--health-cmd", "a b"]), test(&["CMD-SHELL", "a b"]));
-        assert_eq!(check_after(&[], Some("80/"), &["--health-cmd", "a"]), test(&["CMD-SHELL", "a"]));
-        assert_eq!(check_after(&["CMD", "a"], None, &["--health-http", "81/x"]), http("81/x"));
-        assert_eq!(check_after(&[], Some("80/"), &["--health-http", "81/x"]), http("81/x"));
-        assert_eq!(check_after(&[], Some("80/"), &["--health-retries", "5"]), http("80/"));
-        assert_eq!(check_after(&[], Some("80/"), &["--no-healthcheck"]), test(&["NONE"]));
-        assert_eq!(check_after(&["NONE"], None, &["--health-interval", "1s"]), test(&[]));
+        assert_eq!(
+            check_after(&[], None, &["--health-cmd", "a b"]),
+            test(&["CMD-SHELL", "a b"])
+        );
+        assert_eq!(
+            check_after(&[], Some("80/"), &["--health-cmd", "a"]),
+            test(&["CMD-SHELL", "a"])
+        );
+        assert_eq!(
+            check_after(&["CMD", "a"], None, &["--health-http", "81/x"]),
+            http("81/x")
+        );
+        assert_eq!(
+            check_after(&[], Some("80/"), &["--health-http", "81/x"]),
+            http("81/x")
+        );
+        assert_eq!(
+            check_after(&[], Some("80/"), &["--health-retries", "5"]),
+            http("80/")
+        );
+        assert_eq!(
+            check_after(&[], Some("80/"), &["--no-healthcheck"]),
+            test(&["NONE"])
+        );
+        assert_eq!(
+            check_after(&["NONE"], None, &["--health-interval", "1s"]),
+            test(&[])
+        );
     }
 
     #[test]
@@ -166,7 +221,10 @@ mod tests {
         let words = "--health-interval 1s --health-timeout 2ms --health-retries 4 --health-start-period 1m \
                      --health-start-interval 50ms";
         let words: Vec<_> = words.split_whitespace().collect();
-        let check = changed(ContainerSpec::default(), &words).unwrap().healthcheck.unwrap();
+        let check = changed(ContainerSpec::default(), &words)
+            .unwrap()
+            .healthcheck
+            .unwrap();
         let expected = Healthcheck {
             test: Vec::new(),
             interval: 1_000_000_000,
@@ -184,7 +242,10 @@ mod tests {
             changed(ContainerSpec::default(), words).expect_err("the flags should be rejected")
         };
         let error = refused(&["--no-healthcheck", "--health-retries", "1"]);
-        assert!(error.contains("--no-healthcheck conflicts with --health-* options"), "{error}");
+        assert!(
+            error.contains("--no-healthcheck conflicts with --health-* options"),
+            "{error}"
+        );
         assert!(refused(&["--health-cmd", "a", "--health-http", "80"]).contains("cannot be used with"));
         assert!(refused(&["--health-interval", "soon"]).contains("invalid duration"));
     }

@@ -58,7 +58,10 @@ pub struct ListAddFlags(ListFlags);
 
 /// The `service update` flags that remove items from the lists in a service spec, such as `--env-rm`.
 #[derive(Debug, Default, Args)]
-#[expect(clippy::struct_field_names, reason = "clap derives the flag names from the field names")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "clap derives the flag names from the field names"
+)]
 pub struct ListRmFlags {
     /// Remove a service label by its key
     #[arg(long, value_name = "KEY")]
@@ -115,17 +118,24 @@ impl ListFlags {
         container.labels.extend(self.container_label.iter().cloned());
         if !self.env.is_empty() || !self.env_file.is_empty() {
             let added = env::environment(&self.env, &self.env_file)?;
-            container.env.retain(|existing| !added.iter().any(|new| env::key(new) == env::key(existing)));
+            container
+                .env
+                .retain(|existing| !added.iter().any(|new| env::key(new) == env::key(existing)));
             container.env.extend(added);
         }
         Ok(())
     }
 
     fn apply_to_placement(&self, placement: &mut Placement) {
-        let existing: Vec<String> =
-            placement.constraints.iter().map(|existing| without_spaces(existing)).collect();
+        let existing: Vec<String> = placement
+            .constraints
+            .iter()
+            .map(|existing| without_spaces(existing))
+            .collect();
         let is_new = |given: &&String| !existing.contains(&without_spaces(given));
-        placement.constraints.extend(self.constraint.iter().filter(is_new).cloned());
+        placement
+            .constraints
+            .extend(self.constraint.iter().filter(is_new).cloned());
         placement.preferences.extend(self.placement_pref.iter().cloned());
     }
 
@@ -134,7 +144,10 @@ impl ListFlags {
         attachments: &mut Vec<NetworkAttachment>,
         networks: &NetworkIds,
     ) -> Result<(), CliError> {
-        let before: Vec<String> = attachments.iter().map(|existing| existing.target.clone()).collect();
+        let before: Vec<String> = attachments
+            .iter()
+            .map(|existing| existing.target.clone())
+            .collect();
         for wanted in &self.network {
             if before.contains(network_id(&wanted.target, networks)) {
                 return Err(CliError::Failed(format!(
@@ -172,16 +185,28 @@ impl ListRmFlags {
         for key in &self.container_label_rm {
             container.labels.remove(key);
         }
-        container.env.retain(|existing| !self.env_rm.iter().any(|removed| removed == env::key(existing)));
+        container
+            .env
+            .retain(|existing| !self.env_rm.iter().any(|removed| removed == env::key(existing)));
         if let Some(placement) = &mut spec.task_template.placement {
-            let removed: Vec<String> =
-                self.constraint_rm.iter().map(|removed| without_spaces(removed)).collect();
-            placement.constraints.retain(|existing| !removed.contains(&without_spaces(existing)));
-            placement.preferences.retain(|existing| !self.placement_pref_rm.contains(existing));
+            let removed: Vec<String> = self
+                .constraint_rm
+                .iter()
+                .map(|removed| without_spaces(removed))
+                .collect();
+            placement
+                .constraints
+                .retain(|existing| !removed.contains(&without_spaces(existing)));
+            placement
+                .preferences
+                .retain(|existing| !self.placement_pref_rm.contains(existing));
         }
         if let Some(attachments) = &mut spec.task_template.networks {
-            let removed: Vec<&str> =
-                self.network_rm.iter().map(|removed| network_id(removed, networks).as_str()).collect();
+            let removed: Vec<&str> = self
+                .network_rm
+                .iter()
+                .map(|removed| network_id(removed, networks).as_str())
+                .collect();
             attachments.retain(|existing| !removed.contains(&existing.target.as_str()));
         }
         if let Some(endpoint) = &mut spec.endpoint_spec {
@@ -233,9 +258,9 @@ fn add_suffix(command: Command) -> Command {
         ("publish", "publish-add"),
         ("generic_resource", "generic-resource-add"),
     ];
-    NAMES
-        .into_iter()
-        .fold(command, |command, (id, name)| command.mut_arg(id, |flag| flag.short(None).long(name)))
+    NAMES.into_iter().fold(command, |command, (id, name)| {
+        command.mut_arg(id, |flag| flag.short(None).long(name))
+    })
 }
 
 fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
@@ -261,8 +286,13 @@ fn network_id<'a>(name: &'a String, networks: &'a NetworkIds) -> &'a String {
 }
 
 fn is_same_target(existing: &PortConfig, removed: &PortConfig) -> bool {
-    let or =
-        |value: &str, default: &str| if value.is_empty() { default.to_owned() } else { value.to_owned() };
+    let or = |value: &str, default: &str| {
+        if value.is_empty() {
+            default.to_owned()
+        } else {
+            value.to_owned()
+        }
+    };
     let protocol_and_mode =
         |port: &PortConfig| (or(&port.protocol, "tcp"), or(&port.publish_mode, "ingress"));
     existing.target_port == removed.target_port && protocol_and_mode(existing) == protocol_and_mode(removed)
@@ -272,8 +302,14 @@ fn is_same_target(existing: &PortConfig, removed: &PortConfig) -> bool {
 fn preference(text: &str) -> Result<PlacementPreference, String> {
     match text.split_once('=') {
         Some((strategy, label)) if strategy.eq_ignore_ascii_case("spread") && !label.is_empty() => {
-            Ok(PlacementPreference { spread: Some(Spread { spread_descriptor: label.to_owned() }) })
+            Ok(PlacementPreference {
+                spread: Some(Spread {
+                    spread_descriptor: label.to_owned(),
+                }),
+            })
         }
-        _ => Err(format!("invalid placement preference {text:?}: expected spread=node.labels.KEY")),
+        _ => Err(format!(
+            "invalid placement preference {text:?}: expected spread=node.labels.KEY"
+        )),
     }
 }

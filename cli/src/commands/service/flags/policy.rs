@@ -9,7 +9,10 @@ use crate::error::CliError;
 /// The `service create` flags for network policy.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Network policy")]
-#[expect(clippy::struct_field_names, reason = "clap derives the flag names from the field names")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "clap derives the flag names from the field names"
+)]
 pub struct PolicyFlags {
     /// Allow connections only from these services, such as app:5432, '/monitor*' or none
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
@@ -25,7 +28,10 @@ pub struct PolicyFlags {
 /// The `service update` flags for network policy.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Network policy")]
-#[expect(clippy::struct_field_names, reason = "clap derives the flag names from the field names")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "clap derives the flag names from the field names"
+)]
 pub struct PolicyUpdateFlags {
     /// Allow connections from a service, such as app:5432. Once a rule exists, unlisted services are denied
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
@@ -62,7 +68,12 @@ impl PolicyUpdateFlags {
     /// Removes and adds rules in the labels of `spec`. Fails if a rule is malformed, or if a rule to remove is missing.
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         edit(spec, Label::Allow, &self.allow_from_add, &self.allow_from_rm)?;
-        edit(spec, Label::Clients, &self.allow_client_add, &self.allow_client_rm)?;
+        edit(
+            spec,
+            Label::Clients,
+            &self.allow_client_add,
+            &self.allow_client_rm,
+        )?;
         edit(spec, Label::Egress, &self.allow_egress_add, &self.allow_egress_rm)
     }
 }
@@ -73,12 +84,17 @@ fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[Strin
     if added.is_empty() && removed.is_empty() {
         return Ok(());
     }
-    let (key, stack) = (label.key(), spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str));
+    let (key, stack) = (
+        label.key(),
+        spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str),
+    );
     let parse = |text: &str| {
         let invalid = |error: mesh_policy::RuleError| {
             CliError::Usage(format!("invalid rule {text:?} for {key}: {}", error.reason))
         };
-        mesh_policy::parse(label, text, stack).map(|mut rules| rules.pop()).map_err(invalid)
+        mesh_policy::parse(label, text, stack)
+            .map(|mut rules| rules.pop())
+            .map_err(invalid)
     };
     // Keep each rule's original text, so that rewriting the label does not normalize the user's spelling.
     let mut rules: Vec<(&str, Rule)> = Vec::new();
@@ -88,7 +104,8 @@ fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[Strin
     for text in removed {
         let (gone, before) = (parse(text)?, rules.len());
         let is_gone = |rule: &Rule| {
-            gone.as_ref().is_some_and(|gone| gone == rule || (gone.ports.is_none() && gone.peer == rule.peer))
+            gone.as_ref()
+                .is_some_and(|gone| gone == rule || (gone.ports.is_none() && gone.peer == rule.peer))
         };
         rules.retain(|(_, rule)| !is_gone(rule));
         if rules.len() == before {
@@ -109,7 +126,11 @@ fn edit(spec: &mut ServiceSpec, label: Label, added: &[String], removed: &[Strin
         }
     }
     let texts: Vec<_> = rules.iter().map(|(text, _)| *text).collect();
-    let value = if texts.is_empty() { "none".to_owned() } else { texts.join(", ") };
+    let value = if texts.is_empty() {
+        "none".to_owned()
+    } else {
+        texts.join(", ")
+    };
     spec.labels.insert(key.to_owned(), value);
     Ok(())
 }
@@ -121,7 +142,10 @@ mod tests {
     fn edited(label: &str, added: &[&str], removed: &[&str]) -> Result<String, CliError> {
         let labels = [(NAMESPACE_LABEL, "shop"), ("mesh.allow", label)]
             .map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let mut spec = ServiceSpec { labels: labels.into(), ..ServiceSpec::default() };
+        let mut spec = ServiceSpec {
+            labels: labels.into(),
+            ..ServiceSpec::default()
+        };
         let [added, removed] =
             [added, removed].map(|texts| texts.iter().map(ToString::to_string).collect::<Vec<_>>());
         edit(&mut spec, Label::Allow, &added, &removed).map(|()| spec.labels["mesh.allow"].clone())
@@ -129,14 +153,30 @@ mod tests {
 
     #[test]
     fn policy_edit_matches_equivalent_rule_spellings() {
-        assert_eq!(edited("none", &["app:80", "/shop_app:80/tcp", "/x"], &[]).unwrap(), "app:80, /x");
-        assert_eq!(edited("app:80,app:81, db", &[], &["/shop_app:80"]).unwrap(), "app:81, db");
+        assert_eq!(
+            edited("none", &["app:80", "/shop_app:80/tcp", "/x"], &[]).unwrap(),
+            "app:80, /x"
+        );
+        assert_eq!(
+            edited("app:80,app:81, db", &[], &["/shop_app:80"]).unwrap(),
+            "app:81, db"
+        );
         assert_eq!(edited("app:80,app:81", &[], &["app"]).unwrap(), "none");
     }
 
     #[test]
     fn policy_edit_without_effect_is_rejected() {
-        assert!(edited("app", &[], &["app:80"]).unwrap_err().to_string().contains("has no rule app:80"));
-        assert!(edited("app", &["none"], &[]).unwrap_err().to_string().contains("cannot be combined"));
+        assert!(
+            edited("app", &[], &["app:80"])
+                .unwrap_err()
+                .to_string()
+                .contains("has no rule app:80")
+        );
+        assert!(
+            edited("app", &["none"], &[])
+                .unwrap_err()
+                .to_string()
+                .contains("cannot be combined")
+        );
     }
 }

@@ -27,11 +27,21 @@ impl Published {
     /// Parses a port, or `HOST[/PATH]:PORT/https` or `/http`.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Some((key, route)) = split_scheme(text) {
-            return route.parse().map(|entry| Self::Route { key, entry }).map_err(|error| error.to_string());
+            return route
+                .parse()
+                .map(|entry| Self::Route { key, entry })
+                .map_err(|error| error.to_string());
         }
         publish::publish(text).map(Self::Ports).map_err(|error| {
             let is_host = text.contains('.') && text.starts_with(|it: char| it.is_alphabetic() || it == '*');
-            format!("{error}{}", if is_host { "; a route is HOST[/PATH]:PORT/https" } else { "" })
+            format!(
+                "{error}{}",
+                if is_host {
+                    "; a route is HOST[/PATH]:PORT/https"
+                } else {
+                    ""
+                }
+            )
         })
     }
 
@@ -40,7 +50,12 @@ impl Published {
         let bare = split_scheme(text).and_then(|(key, name)| Some((key, format!("{name}:1").parse().ok()?)));
         bare.map_or_else(
             || Self::parse(text),
-            |(key, it)| Ok(Self::Route { key, entry: RouteEntry { port: 0, ..it } }),
+            |(key, it)| {
+                Ok(Self::Route {
+                    key,
+                    entry: RouteEntry { port: 0, ..it },
+                })
+            },
         )
     }
 
@@ -51,8 +66,18 @@ impl Published {
     /// Adds the route to `spec`, or changes its port.
     pub fn add_route(&self, spec: &mut ServiceSpec) {
         let Self::Route { key, entry } = self else { return };
-        remove(spec, key, &RouteEntry { port: 0, ..entry.clone() });
-        let list = spec.labels.get(*key).map_or_else(|| entry.to_string(), |list| format!("{list},{entry}"));
+        remove(
+            spec,
+            key,
+            &RouteEntry {
+                port: 0,
+                ..entry.clone()
+            },
+        );
+        let list = spec
+            .labels
+            .get(*key)
+            .map_or_else(|| entry.to_string(), |list| format!("{list},{entry}"));
         spec.labels.insert((*key).to_owned(), list);
     }
 
@@ -60,7 +85,10 @@ impl Published {
     /// service would then stay public.
     pub fn remove_route(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         let is_missed = |port: &PortConfig| {
-            spec.routing().routes.iter().any(|it| u32::from(it.port) == port.target_port)
+            spec.routing()
+                .routes
+                .iter()
+                .any(|it| u32::from(it.port) == port.target_port)
                 && spec
                     .endpoint_spec
                     .iter()
@@ -82,9 +110,12 @@ impl Published {
 
 /// Removes `entry` from the label `key`, and returns whether the label had it.
 fn remove(spec: &mut ServiceSpec, key: &str, entry: &RouteEntry) -> bool {
-    let Some(list) = spec.labels.remove(key) else { return false };
+    let Some(list) = spec.labels.remove(key) else {
+        return false;
+    };
     let matches = |it: RouteEntry| it.name() == entry.name() && [0, it.port].contains(&entry.port);
     let (removed, kept): (Vec<_>, Vec<_>) = list.split(',').partition(|text| text.parse().is_ok_and(matches));
-    spec.labels.extend((!kept.is_empty()).then(|| (key.to_owned(), kept.join(","))));
+    spec.labels
+        .extend((!kept.is_empty()).then(|| (key.to_owned(), kept.join(","))));
     !removed.is_empty()
 }

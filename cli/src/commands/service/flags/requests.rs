@@ -24,9 +24,11 @@ pub struct RequestFlags {
 impl RequestFlags {
     /// Sets or removes the label of each flag that is present.
     pub fn apply(&self, spec: &mut ServiceSpec) {
-        for (key, values) in
-            [(PROTOCOL, &*self.protocol), (RETRY, &*self.retry), (TIMEOUT, self.request_timeout.as_slice())]
-        {
+        for (key, values) in [
+            (PROTOCOL, &*self.protocol),
+            (RETRY, &*self.retry),
+            (TIMEOUT, self.request_timeout.as_slice()),
+        ] {
             match values {
                 [] => {}
                 // Without its label, a service has the default retries.

@@ -38,8 +38,10 @@ impl ResourceFlags {
             set(&mut limits.pids, self.limit_pids);
         }
         if self.reserve_cpu.is_some() || self.reserve_memory.is_some() {
-            let reserved: &mut ResourceAmount =
-                resources.get_or_insert_default().reservations.get_or_insert_default();
+            let reserved: &mut ResourceAmount = resources
+                .get_or_insert_default()
+                .reservations
+                .get_or_insert_default();
             set(&mut reserved.nano_cpus, self.reserve_cpu);
             set(&mut reserved.memory_bytes, self.reserve_memory);
         }

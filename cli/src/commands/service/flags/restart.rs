@@ -16,7 +16,11 @@ pub struct RestartFlags {
     #[arg(id = "restart-delay", long = "restart-delay", value_name = "DURATION", value_parser = units::duration)]
     delay: Option<i64>,
     /// Maximum number of restarts before giving up (0 = unlimited)
-    #[arg(id = "restart-max-attempts", long = "restart-max-attempts", value_name = "NUMBER")]
+    #[arg(
+        id = "restart-max-attempts",
+        long = "restart-max-attempts",
+        value_name = "NUMBER"
+    )]
     max_attempts: Option<u64>,
     /// Time window in which restarts count towards --restart-max-attempts (ns|us|ms|s|m|h)
     #[arg(id = "restart-window", long = "restart-window", value_name = "DURATION", value_parser = units::duration)]

@@ -23,10 +23,22 @@ impl Mode {
     pub fn to_spec(self) -> ServiceMode {
         let none = ServiceMode::default();
         match self {
-            Self::Replicated => ServiceMode { replicated: Some(Replicated { replicas: Some(1) }), ..none },
-            Self::Global => ServiceMode { global: Some(Global {}), ..none },
-            Self::ReplicatedJob => ServiceMode { replicated_job: Some(ReplicatedJob::default()), ..none },
-            Self::GlobalJob => ServiceMode { global_job: Some(Global {}), ..none },
+            Self::Replicated => ServiceMode {
+                replicated: Some(Replicated { replicas: Some(1) }),
+                ..none
+            },
+            Self::Global => ServiceMode {
+                global: Some(Global {}),
+                ..none
+            },
+            Self::ReplicatedJob => ServiceMode {
+                replicated_job: Some(ReplicatedJob::default()),
+                ..none
+            },
+            Self::GlobalJob => ServiceMode {
+                global_job: Some(Global {}),
+                ..none
+            },
         }
     }
 }
@@ -82,7 +94,9 @@ pub fn set_replicas(mode: &mut ServiceMode, replicas: u64, flag: &str) -> Result
 
 /// Returns the usage error for using `flag` with a global service or global job.
 fn replicated_only_error(flag: &str) -> CliError {
-    usage(&format!("{flag} can only be used with replicated or replicated-job mode"))
+    usage(&format!(
+        "{flag} can only be used with replicated or replicated-job mode"
+    ))
 }
 
 fn usage(text: &str) -> CliError {
@@ -94,41 +108,95 @@ mod tests {
     use super::*;
 
     fn changed(mode: &ServiceMode, flags: &ScaleFlags) -> Result<ServiceMode, String> {
-        let mut spec = ServiceSpec { mode: Some(mode.clone()), ..ServiceSpec::default() };
+        let mut spec = ServiceSpec {
+            mode: Some(mode.clone()),
+            ..ServiceSpec::default()
+        };
         flags.apply(&mut spec).map_err(|error| error.to_string())?;
         Ok(spec.mode.unwrap())
     }
 
     fn job(max_concurrent: Option<u64>, total_completions: Option<u64>) -> ServiceMode {
-        let job = ReplicatedJob { max_concurrent, total_completions };
-        ServiceMode { replicated_job: Some(job), ..ServiceMode::default() }
+        let job = ReplicatedJob {
+            max_concurrent,
+            total_completions,
+        };
+        ServiceMode {
+            replicated_job: Some(job),
+            ..ServiceMode::default()
+        }
     }
 
     #[test]
     fn concurrency_limit_of_job_is_replica_count_by_default() {
-        let ten = ScaleFlags { replicas: Some(10), ..ScaleFlags::default() };
-        assert_eq!(changed(&Mode::ReplicatedJob.to_spec(), &ten), Ok(job(Some(10), Some(10))));
-        let two = ScaleFlags { replicas: Some(10), max_concurrent: Some(2), ..ScaleFlags::default() };
-        assert_eq!(changed(&Mode::ReplicatedJob.to_spec(), &two), Ok(job(Some(2), Some(10))));
+        let ten = ScaleFlags {
+            replicas: Some(10),
+            ..ScaleFlags::default()
+        };
+        assert_eq!(
+            changed(&Mode::ReplicatedJob.to_spec(), &ten),
+            Ok(job(Some(10), Some(10)))
+        );
+        let two = ScaleFlags {
+            replicas: Some(10),
+            max_concurrent: Some(2),
+            ..ScaleFlags::default()
+        };
+        assert_eq!(
+            changed(&Mode::ReplicatedJob.to_spec(), &two),
+            Ok(job(Some(2), Some(10)))
+        );
         assert_eq!(
             changed(&job(Some(3), Some(5)), &ten),
             Ok(job(Some(3), Some(10))),
             "an existing max-concurrent value must be kept"
         );
-        assert_eq!(changed(&Mode::ReplicatedJob.to_spec(), &ScaleFlags::default()), Ok(job(None, None)));
+        assert_eq!(
+            changed(&Mode::ReplicatedJob.to_spec(), &ScaleFlags::default()),
+            Ok(job(None, None))
+        );
     }
 
     #[test]
     fn scaling_flags_are_rejected_if_service_mode_does_not_support_them() {
-        let replicas = ScaleFlags { replicas: Some(2), ..ScaleFlags::default() };
-        let at_once = ScaleFlags { max_concurrent: Some(2), ..ScaleFlags::default() };
-        let per_node = ScaleFlags { replicas_max_per_node: Some(2), ..ScaleFlags::default() };
+        let replicas = ScaleFlags {
+            replicas: Some(2),
+            ..ScaleFlags::default()
+        };
+        let at_once = ScaleFlags {
+            max_concurrent: Some(2),
+            ..ScaleFlags::default()
+        };
+        let per_node = ScaleFlags {
+            replicas_max_per_node: Some(2),
+            ..ScaleFlags::default()
+        };
         for (mode, flags, expected) in [
-            (Mode::Global, &replicas, "replicas can only be used with replicated or replicated-job mode"),
-            (Mode::GlobalJob, &replicas, "replicas can only be used with replicated or"),
-            (Mode::Replicated, &at_once, "max-concurrent can only be used with replicated-job mode"),
-            (Mode::GlobalJob, &at_once, "max-concurrent can only be used with replicated-job mode"),
-            (Mode::Global, &per_node, "replicas-max-per-node can only be used with replicated or"),
+            (
+                Mode::Global,
+                &replicas,
+                "replicas can only be used with replicated or replicated-job mode",
+            ),
+            (
+                Mode::GlobalJob,
+                &replicas,
+                "replicas can only be used with replicated or",
+            ),
+            (
+                Mode::Replicated,
+                &at_once,
+                "max-concurrent can only be used with replicated-job mode",
+            ),
+            (
+                Mode::GlobalJob,
+                &at_once,
+                "max-concurrent can only be used with replicated-job mode",
+            ),
+            (
+                Mode::Global,
+                &per_node,
+                "replicas-max-per-node can only be used with replicated or",
+            ),
         ] {
             let message = changed(&mode.to_spec(), flags).unwrap_err();
             assert!(message.starts_with(expected), "{mode:?}: {message}");

@@ -137,7 +137,9 @@ async fn add<R: ContentReference>(
             return Err(CliError::Usage(reason));
         }
     }
-    R::list(spec).get_or_insert_default().extend(added.iter().cloned());
+    R::list(spec)
+        .get_or_insert_default()
+        .extend(added.iter().cloned());
     find_ids::<R>(spec, client).await
 }
 
@@ -166,5 +168,8 @@ async fn ids(
     let mut filters = Filters::default();
     names.for_each(|name| filters.add("names", name));
     let found = client.contents(kind, &filters).await?;
-    Ok(found.into_iter().map(|content| (content.spec.name, content.id)).collect())
+    Ok(found
+        .into_iter()
+        .map(|content| (content.spec.name, content.id))
+        .collect())
 }

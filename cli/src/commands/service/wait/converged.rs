@@ -45,13 +45,20 @@ mod tests {
     fn warning_includes_names_of_lagging_nodes() {
         let note = |converged, waiting: &[&str]| {
             let waiting = waiting.iter().map(|&name| name.to_owned()).collect();
-            unconverged_warning(&Convergence { converged, index: 7, waiting })
+            unconverged_warning(&Convergence {
+                converged,
+                index: 7,
+                waiting,
+            })
         };
         assert_eq!(note(true, &[]), None);
         assert_eq!(
             note(false, &["n2", "n3"]).unwrap(),
             "not every node has applied the change yet; in the meantime, requests may fail on n2, n3"
         );
-        assert_eq!(note(false, &[]).unwrap(), "not every node has applied the change yet");
+        assert_eq!(
+            note(false, &[]).unwrap(),
+            "not every node has applied the change yet"
+        );
     }
 }

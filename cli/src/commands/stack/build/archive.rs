@@ -72,12 +72,18 @@ impl ImageArchive {
             } else {
                 members.insert(
                     path,
-                    Member { archive: file.clone(), offset: entry.raw_file_position(), size: entry.size() },
+                    Member {
+                        archive: file.clone(),
+                        offset: entry.raw_file_position(),
+                        size: entry.size(),
+                    },
                 );
             }
         }
         let open = |path: &Path| {
-            let member = members.get(links.get(path).map_or(path, PathBuf::as_path)).cloned();
+            let member = members
+                .get(links.get(path).map_or(path, PathBuf::as_path))
+                .cloned();
             member.ok_or_else(|| {
                 io::Error::other(format!("the exported image lacks the file {}", path.display()))
             })
@@ -85,8 +91,14 @@ impl ImageArchive {
         let [manifest]: [Manifest; 1] =
             serde_json::from_str(&io::read_to_string(open(Path::new("manifest.json"))?)?)?;
         let config = io::read_to_string(open(&manifest.config)?)?.into_bytes();
-        let Config { architecture, rootfs: RootFs { diff_ids: layers } } = serde_json::from_slice(&config)?;
-        let contents = layers.iter().zip(&manifest.layers).map(|(id, path)| Ok((id.clone(), open(path)?)));
+        let Config {
+            architecture,
+            rootfs: RootFs { diff_ids: layers },
+        } = serde_json::from_slice(&config)?;
+        let contents = layers
+            .iter()
+            .zip(&manifest.layers)
+            .map(|(id, path)| Ok((id.clone(), open(path)?)));
         let contents = contents.collect::<io::Result<_>>()?;
         Ok(Self {
             id: format!("sha256:{:x}", Sha256::digest(&config)),
@@ -99,7 +111,11 @@ impl ImageArchive {
 
     /// Returns the total size of `layers` in bytes.
     pub fn size(&self, layers: &BTreeSet<String>) -> u64 {
-        layers.iter().filter_map(|id| self.contents.get(id)).map(|member| member.size).sum()
+        layers
+            .iter()
+            .filter_map(|id| self.contents.get(id))
+            .map(|member| member.size)
+            .sum()
     }
 
     /// Writes an archive that describes the whole image without a name, but has the data of only `layers`.
@@ -115,8 +131,16 @@ impl ImageArchive {
         let paths: Vec<_> = self.layers.iter().map(path).collect();
         let manifest = json!([{"Config": path(&self.id), "Layers": paths}]).to_string();
         append("manifest.json", manifest.len() as u64, &mut manifest.as_bytes())?;
-        append(&path(&self.id), self.config.len() as u64, &mut self.config.as_slice())?;
-        for (digest, member) in self.contents.iter().filter(|(digest, _)| layers.contains(*digest)) {
+        append(
+            &path(&self.id),
+            self.config.len() as u64,
+            &mut self.config.as_slice(),
+        )?;
+        for (digest, member) in self
+            .contents
+            .iter()
+            .filter(|(digest, _)| layers.contains(*digest))
+        {
             append(&path(digest), member.size, &mut member.clone())?;
         }
         archive.into_inner()

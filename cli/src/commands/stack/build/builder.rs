@@ -14,8 +14,14 @@ use super::archive::ImageArchive;
 use crate::error::CliError;
 
 /// The Docker contexts in which to look for an engine. `None` is the current context, which often leads to meshd.
-const CONTEXTS: [Option<&str>; 6] =
-    [None, Some("default"), Some("desktop-linux"), Some("rootless"), Some("colima"), Some("orbstack")];
+const CONTEXTS: [Option<&str>; 6] = [
+    None,
+    Some("default"),
+    Some("desktop-linux"),
+    Some("rootless"),
+    Some("colima"),
+    Some("orbstack"),
+];
 
 /// Time for a tool to report its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +48,11 @@ impl Tool {
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
     #[error("{hidden_output}{program} failed ({status})")]
-    Tool { program: &'static str, status: ExitStatus, hidden_output: String },
+    Tool {
+        program: &'static str,
+        status: ExitStatus,
+        hidden_output: String,
+    },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -57,10 +67,16 @@ pub struct Builder {
 impl Builder {
     /// Returns the `wanted` tool, or else prefers a Docker Engine to buildah. Fails if no such tool works.
     pub async fn find(wanted: Option<Tool>, quiet: bool) -> Result<Self, CliError> {
-        let candidates =
-            CONTEXTS.map(|context| (Tool::Docker, context)).into_iter().chain([(Tool::Buildah, None)]);
+        let candidates = CONTEXTS
+            .map(|context| (Tool::Docker, context))
+            .into_iter()
+            .chain([(Tool::Buildah, None)]);
         for (tool, docker_context) in candidates.filter(|(tool, _)| wanted.is_none_or(|it| it == *tool)) {
-            let builder = Self { tool, docker_context, quiet };
+            let builder = Self {
+                tool,
+                docker_context,
+                quiet,
+            };
             let version = builder.command("version").output();
             if let Ok(Ok(version)) = tokio::time::timeout(VERSION_TIMEOUT, version).await
                 && version.status.success()
@@ -74,12 +90,16 @@ impl Builder {
             Some(Tool::Buildah) => "install buildah",
             None => "start a Docker Engine or install buildah",
         };
-        Err(CliError::Failed(format!("found no working image builder; {needed} on this machine")))
+        Err(CliError::Failed(format!(
+            "found no working image builder; {needed} on this machine"
+        )))
     }
 
     /// Builds and exports an image. The image also stays in the tool's store, as the cache for the next build.
     pub async fn build(&self, build: &Build, platform: &str) -> Result<ImageArchive, BuildError> {
-        let dir = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
+        let dir = tempfile::Builder::new()
+            .permissions(PermissionsExt::from_mode(0o700))
+            .tempdir()?;
         let [id_file, dockerfile, archive] =
             ["id", "Dockerfile", "image.tar"].map(|name| dir.path().join(name));
         let mut command = self.command("build");
@@ -88,23 +108,39 @@ impl Builder {
             command.args(["--layers", "--format=docker"]);
         }
         if build.pull {
-            command.arg(if self.tool == Tool::Buildah { "--pull-always" } else { "--pull" });
+            command.arg(if self.tool == Tool::Buildah {
+                "--pull-always"
+            } else {
+                "--pull"
+            });
         }
         if let Some(text) = &build.inline_dockerfile {
             fs::write(&dockerfile, text)?;
             command.arg("--file").arg(dockerfile);
         }
         command.args(build.names().map(|name| format!("--tag={name}")));
-        command.args(["--force-rm", "--platform", platform, "--iidfile"]).arg(&id_file);
-        self.run(command.args(&build.flags).args(["--", &build.context]).envs(&build.environment)).await?;
+        command
+            .args(["--force-rm", "--platform", platform, "--iidfile"])
+            .arg(&id_file);
+        self.run(
+            command
+                .args(&build.flags)
+                .args(["--", &build.context])
+                .envs(&build.environment),
+        )
+        .await?;
         let id = fs::read_to_string(id_file)?;
         let id = id.trim();
         match self.tool {
-            Tool::Docker => self.run(self.command("save").arg("--output").arg(&archive).arg(id)).await?,
+            Tool::Docker => {
+                self.run(self.command("save").arg("--output").arg(&archive).arg(id))
+                    .await?;
+            }
             Tool::Buildah => {
                 let target = format!("docker-archive:{}", archive.display());
                 let id = id.trim_start_matches("sha256:");
-                self.run(self.command("push").args(["--quiet", id, &target])).await?;
+                self.run(self.command("push").args(["--quiet", id, &target]))
+                    .await?;
             }
         }
         Ok(ImageArchive::read(File::open(archive)?)?)
@@ -113,7 +149,12 @@ impl Builder {
     fn command(&self, verb: &str) -> Command {
         let mut command = Command::new(self.tool.program());
         if let Some(context) = self.docker_context {
-            for name in ["DOCKER_HOST", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
+            for name in [
+                "DOCKER_HOST",
+                "DOCKER_TLS",
+                "DOCKER_TLS_VERIFY",
+                "DOCKER_CERT_PATH",
+            ] {
                 command.env_remove(name);
             }
             command.env("DOCKER_CONTEXT", context);
@@ -126,14 +167,24 @@ impl Builder {
     async fn run(&self, command: &mut Command) -> Result<(), BuildError> {
         let (status, hidden_output) = if self.quiet {
             let ran = command.output().await?;
-            (ran.status, format!("\n{}", String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat())))
+            (
+                ran.status,
+                format!(
+                    "\n{}",
+                    String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat())
+                ),
+            )
         } else {
             (command.stdout(io::stderr()).status().await?, String::new())
         };
         if status.success() {
             Ok(())
         } else {
-            Err(BuildError::Tool { program: self.tool.program(), status, hidden_output })
+            Err(BuildError::Tool {
+                program: self.tool.program(),
+                status,
+                hidden_output,
+            })
         }
     }
 }

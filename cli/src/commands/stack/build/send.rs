@@ -38,7 +38,12 @@ pub async fn send_images(
     for image in client.images(&Filters::default()).await? {
         stored.extend(inspect(&image.id, client).await?);
     }
-    if info.driver_status.iter().flatten().any(|value| value == CONTAINERD_STORE) {
+    if info
+        .driver_status
+        .iter()
+        .flatten()
+        .any(|value| value == CONTAINERD_STORE)
+    {
         return send_to_containerd_store(images, stored, client, output).await;
     }
     for image in images {
@@ -110,9 +115,12 @@ async fn send_onto_base(
 ) -> Result<(), CliError> {
     let layers = &image.archive.layers;
     let all: BTreeSet<_> = layers.iter().cloned().collect();
-    let bases = stored.iter().map(|base| (base, missing_layers(layers, std::slice::from_ref(base), true)));
-    let best =
-        bases.filter(|(_, missing)| *missing != all).min_by_key(|(_, missing)| image.archive.size(missing));
+    let bases = stored
+        .iter()
+        .map(|base| (base, missing_layers(layers, std::slice::from_ref(base), true)));
+    let best = bases
+        .filter(|(_, missing)| *missing != all)
+        .min_by_key(|(_, missing)| image.archive.size(missing));
     if let Some((base, missing)) = best {
         let onto_base = format!("{path}?base={}", base.id);
         match client
@@ -126,11 +134,18 @@ async fn send_onto_base(
             sent => return sent.map(drop),
         }
     }
-    client.http().upload::<IgnoredAny>(Method::PUT, path, source(image, &all, output)?).await.map(drop)
+    client
+        .http()
+        .upload::<IgnoredAny>(Method::PUT, path, source(image, &all, output)?)
+        .await
+        .map(drop)
 }
 
 fn not_sent(image: &BuiltImage, reason: impl Display) -> CliError {
-    CliError::Failed(format!("cannot send image {}: {reason}; nothing was deployed", image.names.join(", ")))
+    CliError::Failed(format!(
+        "cannot send image {}: {reason}; nothing was deployed",
+        image.names.join(", ")
+    ))
 }
 
 /// Looks up an image on the node by its name or ID.
@@ -146,9 +161,18 @@ pub async fn inspect(id: &str, client: &Client) -> Result<Option<ImageInspect>, 
 fn missing_layers(layers: &[String], stored: &[ImageInspect], is_native: bool) -> BTreeSet<String> {
     let is_stored = |at: usize| {
         let mut images = stored.iter().map(|image| &image.root_fs.layers);
-        images.any(|it| if is_native { it.contains(&layers[at]) } else { it.starts_with(&layers[..=at]) })
+        images.any(|it| {
+            if is_native {
+                it.contains(&layers[at])
+            } else {
+                it.starts_with(&layers[..=at])
+            }
+        })
     };
-    (0..layers.len()).filter(|at| !is_stored(*at)).map(|at| layers[at].clone()).collect()
+    (0..layers.len())
+        .filter(|at| !is_stored(*at))
+        .map(|at| layers[at].clone())
+        .collect()
 }
 
 /// Sends `images` to the leader without their tags, as a deployer of `stack` must.
@@ -163,8 +187,15 @@ pub async fn upload_images(
         let stored: Vec<ImageInspect> = client.http().get(&path).await?;
         let id = &image.archive.id;
         if stored.iter().all(|it| it.id != *id) {
-            let archive = source(image, &missing_layers(&image.archive.layers, &stored, true), output)?;
-            client.http().upload::<IgnoredAny>(Method::POST, &format!("{path}?id={id}"), archive).await?;
+            let archive = source(
+                image,
+                &missing_layers(&image.archive.layers, &stored, true),
+                output,
+            )?;
+            client
+                .http()
+                .upload::<IgnoredAny>(Method::POST, &format!("{path}?id={id}"), archive)
+                .await?;
         }
     }
     Ok(())
@@ -173,16 +204,31 @@ pub async fn upload_images(
 /// Announces the transfer of `image`, and returns an archive with only these `layers`.
 fn source(image: &BuiltImage, layers: &BTreeSet<String>, output: &mut Output) -> Result<Source, CliError> {
     let (archive, name, layers) = (image.archive.clone(), image.names.join(", "), layers.clone());
-    let (total, size) = (plural(archive.layers.len() as u64, "layer"), decimal_size(archive.size(&layers)));
-    output.line(&format!("Sending image {name}: {} of {total} ({size})", layers.len()))?;
-    let write = move |to| archive.write(&layers, GzEncoder::new(to, Compression::fast()))?.finish().map(drop);
+    let (total, size) = (
+        plural(archive.layers.len() as u64, "layer"),
+        decimal_size(archive.size(&layers)),
+    );
+    output.line(&format!(
+        "Sending image {name}: {} of {total} ({size})",
+        layers.len()
+    ))?;
+    let write = move |to| {
+        archive
+            .write(&layers, GzEncoder::new(to, Compression::fast()))?
+            .finish()
+            .map(drop)
+    };
     Ok(Source::generated(name, write)?.with_progress(ByteCounter::new("Sent")))
 }
 
 /// Removes the node's untagged images that match `filters`. The node keeps those that a task or a rollback needs.
 pub async fn prune_images(filters: &Filters, client: &Client) -> Result<(), CliError> {
     let path = format!("/images/prune?filters={}", percent_encode(&filters.to_json()));
-    client.http().with_timeout(client.http().post::<ImagesPruned>(&path, &())).await.map(drop)
+    client
+        .http()
+        .with_timeout(client.http().post::<ImagesPruned>(&path, &()))
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -195,7 +241,10 @@ mod tests {
         let mut stored = [ImageInspect::default()];
         stored[0].root_fs.layers = layers("abcd");
         for (is_native, expected) in [(true, "x"), (false, "bdx")] {
-            assert_eq!(String::from_iter(missing_layers(&layers("abxdb"), &stored, is_native)), expected);
+            assert_eq!(
+                String::from_iter(missing_layers(&layers("abxdb"), &stored, is_native)),
+                expected
+            );
         }
     }
 }

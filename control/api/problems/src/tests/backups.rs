@@ -1,20 +1,30 @@
 //! Tests the problems of backups.
 
-use mesh_core::backups::{self, Step};
-use mesh_core::object::{BackupSettings, Backups, Item, PendingItem, Repository, Trigger, Volume};
+use mesh_core::features::backups::{self, Step};
 use mesh_core::store::{Transaction, Write};
+use mesh_model::object::{BackupSettings, Backups, Item, PendingItem, Repository, Trigger, Volume};
 
 use super::*;
 
 /// Performs a requested run, in which `work` happens.
 fn run(cluster: &mut VirtualCluster, work: impl FnOnce(&mut Backups)) {
-    cluster.commit(&backups::request_run(&cluster.store, Trigger::User, cluster.now).unwrap().1).unwrap();
-    let Step::Run(begin) = backups::next_step(&cluster.store, cluster.now) else { panic!("no run is due") };
+    cluster
+        .commit(
+            &backups::request_run(&cluster.store, Trigger::User, cluster.now)
+                .unwrap()
+                .1,
+        )
+        .unwrap();
+    let Step::Run(begin) = backups::next_step(&cluster.store, cluster.now) else {
+        panic!("no run is due")
+    };
     cluster.commit(&begin).unwrap();
     let mut next = backups::configured(&cluster.store).unwrap().clone();
     work(&mut next);
-    next.end_run(cluster.now);
-    cluster.commit(&backups::put(&cluster.store, next, cluster.now)).unwrap();
+    backups::end_run(&mut next, cluster.now);
+    cluster
+        .commit(&backups::put(&cluster.store, next, cluster.now))
+        .unwrap();
 }
 
 #[test]
@@ -22,18 +32,39 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     let mut cluster = VirtualCluster::new(2, 1);
     start(&mut cluster, database("n2"));
     assert_eq!(listed(&cluster), [NO_BACKUP]);
-    let set_up =
-        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), None, cluster.now);
+    let set_up = backups::set_up(
+        &cluster.store,
+        Repository::default(),
+        BackupSettings::default(),
+        None,
+        cluster.now,
+    );
     cluster.commit(&set_up.unwrap()).unwrap();
-    run(&mut cluster, |it| it.record_error("cannot save volume data", "disk full"));
+    run(&mut cluster, |it| {
+        it.record_error("cannot save volume data", "disk full");
+    });
     assert_eq!(listed(&cluster), ["warning cluster backup", NO_BACKUP]);
-    run(&mut cluster, |it| it.record_saved(&[Item::Volume { name: "data".to_owned(), host: None }], 0));
+    run(&mut cluster, |it| {
+        it.record_saved(
+            &[Item::Volume {
+                name: "data".to_owned(),
+                host: None,
+            }],
+            0,
+        );
+    });
     assert_eq!(listed(&cluster), [""; 0]);
 
-    let mut later = Facts { now: cluster.now + Duration::from_hours(31), ..facts(&cluster) };
+    let mut later = Facts {
+        now: cluster.now + Duration::from_hours(31),
+        ..facts(&cluster)
+    };
     report(&mut later, 1).lacks_restic = true;
     report(&mut later, 2).lacks_restic = true;
-    assert_eq!(outline(&list(&later)), ["warning node n1 backup", "warning cluster backup"]);
+    assert_eq!(
+        outline(&list(&later)),
+        ["warning node n1 backup", "warning cluster backup"]
+    );
     assert!(list(&later)[1].cause.ends_with("is overdue"));
 
     let mut emptied = facts(&cluster);
@@ -45,24 +76,40 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
         .store
         .apply(
             cluster.store.index() + 1,
-            &Transaction { at: cluster.now, writes: vec![Write::update(volume.into())] },
+            &Transaction {
+                at: cluster.now,
+                writes: vec![Write::update(volume.into())],
+            },
         )
         .unwrap();
-    assert!(list(&emptied)[0].next.starts_with("meshctl backup restore --force data"));
+    assert!(
+        list(&emptied)[0]
+            .next
+            .starts_with("meshctl backup restore --force data")
+    );
 
     cluster.silence(node(2));
     cluster.remove_node(node(2), true).unwrap();
     cluster.run_for(seconds(30));
     let lost = list(&facts(&cluster)).remove(0);
     assert_eq!(lost.next, "meshctl backup restore data");
-    assert!(lost.cause.contains("was last on n2; run `meshctl backup restore data`"), "{lost}");
+    assert!(
+        lost.cause
+            .contains("was last on n2; run `meshctl backup restore data`"),
+        "{lost}"
+    );
 }
 
 #[test]
 fn error_of_restic_is_only_in_the_detail() {
     let mut cluster = VirtualCluster::new(1, 1);
-    let set_up =
-        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), None, cluster.now);
+    let set_up = backups::set_up(
+        &cluster.store,
+        Repository::default(),
+        BackupSettings::default(),
+        None,
+        cluster.now,
+    );
     cluster.commit(&set_up.unwrap()).unwrap();
     let (now, error) = (cluster.now, "cannot reach https://hunter2.example.com");
     run(&mut cluster, |it| {

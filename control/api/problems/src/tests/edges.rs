@@ -17,33 +17,50 @@ fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> V
     let mut facts = facts(&cluster);
     for (index, (caller, target, minute, recent)) in edges.iter().copied().enumerate() {
         let [caller, target] = [caller, target].map(|it| Party::Service(it.to_owned()));
-        let edge = Edge { caller, target, port: 80, udp: false };
-        report(&mut facts, 1 + index as u128 % 2).edges.push(EdgeOutcomes {
-            edge,
-            is_http: minute != Outcomes::default(),
-            minute,
-            half: recent,
-            recent,
-            hour: Minutes::default(),
-        });
+        let edge = Edge {
+            caller,
+            target,
+            port: 80,
+            udp: false,
+        };
+        report(&mut facts, 1 + index as u128 % 2)
+            .edges
+            .push(EdgeOutcomes {
+                edge,
+                is_http: minute != Outcomes::default(),
+                minute,
+                half: recent,
+                recent,
+                hour: Minutes::default(),
+            });
     }
     outline(&list(&facts))
 }
 
 fn errors(server_errors: u64, succeeded: u64) -> Outcomes {
-    Outcomes { succeeded, server_errors, ..Outcomes::default() }
+    Outcomes {
+        succeeded,
+        server_errors,
+        ..Outcomes::default()
+    }
 }
 
 #[test]
 fn deepest_failure_is_the_cause() {
     let all = errors(9, 0);
     let chain = [("web", "app", all, all), ("app", "db", all, all)];
-    assert_eq!(with_edges(false, &chain), ["critical service db requests-failing > service app"]);
+    assert_eq!(
+        with_edges(false, &chain),
+        ["critical service db requests-failing > service app"]
+    );
     assert_eq!(
         with_edges(true, &chain),
         ["critical service db service-unhealthy > service app > service db"]
     );
-    let denied = Outcomes { denied: 9, ..Outcomes::default() };
+    let denied = Outcomes {
+        denied: 9,
+        ..Outcomes::default()
+    };
     assert_eq!(
         with_edges(false, &[chain[0], ("app", "db", denied, denied)]),
         ["critical edge app -> db:80 connections-denied > service app"]
@@ -54,7 +71,11 @@ fn deepest_failure_is_the_cause() {
 fn cause_is_followed_only_through_unmeasured_edges() {
     let all = errors(9, 0);
     for (middle, count) in [(Outcomes::default(), 1), (errors(0, 9), 2)] {
-        let edges = [("web", "web", all, all), ("web", "app", middle, middle), ("app", "db", all, all)];
+        let edges = [
+            ("web", "web", all, all),
+            ("web", "app", middle, middle),
+            ("app", "db", all, all),
+        ];
         assert_eq!(with_edges(false, &edges).len(), count);
     }
 }
@@ -62,7 +83,10 @@ fn cause_is_followed_only_through_unmeasured_edges() {
 #[test]
 fn services_that_call_each_other_are_one_problem() {
     let all = errors(9, 0);
-    assert_eq!(with_edges(false, &[("web", "app", all, all), ("app", "web", all, all)]).len(), 1);
+    assert_eq!(
+        with_edges(false, &[("web", "app", all, all), ("app", "web", all, all)]).len(),
+        1
+    );
 }
 
 #[test]
@@ -86,7 +110,10 @@ fn edge_fails_only_while_failures_are_frequent() {
 #[test]
 fn counts_of_all_nodes_are_added() {
     let (bad, good) = (errors(5, 0), errors(0, 500));
-    assert_eq!(with_edges(false, &[("web", "app", bad, bad), ("web", "app", good, good)]), [""; 0]);
+    assert_eq!(
+        with_edges(false, &[("web", "app", bad, bad), ("web", "app", good, good)]),
+        [""; 0]
+    );
 }
 
 /// Returns the list when n2 reports `edges` from the service `web`, which runs only on `host`.
@@ -94,25 +121,48 @@ fn reported_by_n2(host: &str, edges: impl Iterator<Item = (u16, [Outcomes; 3])>)
     let mut cluster = VirtualCluster::new(2, 1);
     start(&mut cluster, on_node("web", 1, host));
     let mut facts = facts(&cluster);
-    report(&mut facts, 2).edges.extend(edges.map(|(port, [minute, half, recent])| {
-        let (caller, target) = (Party::Service("web".to_owned()), Party::External("a.test".to_owned()));
-        let edge = Edge { caller, target, port, udp: false };
-        EdgeOutcomes { edge, is_http: true, minute, half, recent, hour: Minutes::default() }
-    }));
+    report(&mut facts, 2)
+        .edges
+        .extend(edges.map(|(port, [minute, half, recent])| {
+            let (caller, target) = (
+                Party::Service("web".to_owned()),
+                Party::External("a.test".to_owned()),
+            );
+            let edge = Edge {
+                caller,
+                target,
+                port,
+                udp: false,
+            };
+            EdgeOutcomes {
+                edge,
+                is_http: true,
+                minute,
+                half,
+                recent,
+                hour: Minutes::default(),
+            }
+        }));
     list(&facts)
 }
 
 #[test]
 fn sparse_failures_count_only_if_they_are_spread() {
     for (half, count) in [(errors(1, 2), 1), (errors(3, 0), 0), (errors(0, 3), 0)] {
-        assert_eq!(reported_by_n2("n2", [(80, [errors(3, 3), half, errors(0, 1)])].into_iter()).len(), count);
+        assert_eq!(
+            reported_by_n2("n2", [(80, [errors(3, 3), half, errors(0, 1)])].into_iter()).len(),
+            count
+        );
     }
 }
 
 #[test]
 fn edges_are_bounded_and_need_a_local_task() {
     let scan = || (1..5000).map(|port| (port, [errors(9, 0); 3]));
-    assert_eq!(["n2", "n1"].map(|host| reported_by_n2(host, scan()).len()), [5, 0]);
+    assert_eq!(
+        ["n2", "n1"].map(|host| reported_by_n2(host, scan()).len()),
+        [5, 0]
+    );
 }
 
 #[test]
@@ -123,10 +173,25 @@ fn advice_does_not_hide_an_outage() {
     let mut facts = facts(&cluster);
     report(&mut facts, 2).edges.extend((1..=9).map(|port| {
         let (caller, target) = (Party::route("a.test"), Party::Service("web".to_owned()));
-        let edge = Edge { caller, target, port, udp: false };
+        let edge = Edge {
+            caller,
+            target,
+            port,
+            udp: false,
+        };
         let minute = errors(if port == 9 { 50 } else { 0 }, 0);
-        let hour = Minutes { succeeded: 0, failed: 0b10 };
-        EdgeOutcomes { edge, is_http: true, minute, half: minute, recent: minute, hour }
+        let hour = Minutes {
+            succeeded: 0,
+            failed: 0b10,
+        };
+        EdgeOutcomes {
+            edge,
+            is_http: true,
+            minute,
+            half: minute,
+            recent: minute,
+            hour,
+        }
     }));
     assert_eq!(list(&facts)[0].severity, mesh_api::status::Severity::Critical);
 }
@@ -147,10 +212,21 @@ fn after_rare_requests(requests: &str, change: fn(&mut ServiceSpec)) -> Vec<Stri
     for (index, request) in requests.chars().enumerate() {
         cluster.run_for(seconds(300));
         let [error, success, abandoned] = ['x', 'o', 'a'].map(|it| u64::from(it == request));
-        let counts =
-            Counts { responses: [0, success, 0, 0, error], abandoned, proxied: 1, ..Counts::default() };
-        histories[index % 2]
-            .record(unix(&cluster), Sample { edge: edge.clone(), version: 1, client: 0, counts });
+        let counts = Counts {
+            responses: [0, success, 0, 0, error],
+            abandoned,
+            proxied: 1,
+            ..Counts::default()
+        };
+        histories[index % 2].record(
+            unix(&cluster),
+            Sample {
+                edge: edge.clone(),
+                version: 1,
+                client: 0,
+                counts,
+            },
+        );
     }
     let mut spec = service_spec("web", 1);
     change(&mut spec);
@@ -167,8 +243,14 @@ fn after_rare_requests(requests: &str, change: fn(&mut ServiceSpec)) -> Vec<Stri
 
 #[test]
 fn rare_requests_fail_only_if_none_succeeds() {
-    assert_eq!(after_rare_requests("oxxx", |_| {}), ["warning service web requests-failing"]);
-    assert_eq!(after_rare_requests("xx", |_| {}), ["advice service web requests-failing"]);
+    assert_eq!(
+        after_rare_requests("oxxx", |_| {}),
+        ["warning service web requests-failing"]
+    );
+    assert_eq!(
+        after_rare_requests("xx", |_| {}),
+        ["advice service web requests-failing"]
+    );
     for requests in ["xxoxx", "xxxo", "aaaa"] {
         assert_eq!(after_rare_requests(requests, |_| {}), [""; 0], "{requests}");
     }

@@ -5,9 +5,13 @@ use crate::forecast::node_losses;
 
 /// Returns the effects of losing `host`, each as its subject and cause.
 fn effects(cluster: &VirtualCluster, host: &str) -> Vec<String> {
-    let advice =
-        node_losses(&facts(cluster), &mut Seeded(7)).into_iter().filter(|it| it.subject.name == host);
-    advice.flat_map(|it| it.consequences).map(|it| it.to_string()).collect()
+    let advice = node_losses(&facts(cluster), &mut Seeded(7))
+        .into_iter()
+        .filter(|it| it.subject.name == host);
+    advice
+        .flat_map(|it| it.consequences)
+        .map(|it| it.to_string())
+        .collect()
 }
 
 /// Returns three nodes, each of which has enough memory for only one task of the service `large`.
@@ -16,9 +20,13 @@ fn cluster() -> VirtualCluster {
     let memory = cluster.node(node(1)).description.resources.memory_bytes;
     let mut large = service_spec("large", 3);
     large.task.resources.reservations.memory_bytes = memory / 3 * 2;
-    for spec in
-        [database("n3"), on_node("pinned", 1, "n2"), large, service_spec("web", 3), service_spec("one", 1)]
-    {
+    for spec in [
+        database("n3"),
+        on_node("pinned", 1, "n2"),
+        large,
+        service_spec("web", 3),
+        service_spec("one", 1),
+    ] {
         start(&mut cluster, spec);
     }
     cluster
@@ -32,7 +40,11 @@ fn forecast_names_quorum_services_and_data() {
     assert!(effects(&cluster, "n1")[0].starts_with("cluster: loses its quorum"));
     assert_eq!(
         effects(&cluster, "n3"),
-        ["service db: stays down: volume data is on the node", large, "volume data: has no other copy"]
+        [
+            "service db: stays down: volume data is on the node",
+            large,
+            "volume data: has no other copy"
+        ]
     );
     assert!(effects(&cluster, "n2")[1].starts_with("service pinned: stays down: no suitable node"));
 }
@@ -42,14 +54,18 @@ fn loss_of_worker_has_the_predicted_effect() {
     for number in [2, 3] {
         let mut cluster = cluster();
         let effects = effects(&cluster, &format!("n{number}"));
-        let predicted: Vec<_> =
-            effects.iter().filter_map(|it| it.strip_prefix("service ")?.split(':').next()).collect();
+        let predicted: Vec<_> = effects
+            .iter()
+            .filter_map(|it| it.strip_prefix("service ")?.split(':').next())
+            .collect();
         cluster.silence(node(number));
         cluster.run_for(seconds(120));
         let problems = list(&facts(&cluster));
         let all = problems.iter().flat_map(Problem::with_consequences);
-        let broken: Vec<_> =
-            all.filter(|it| it.subject.kind == SubjectKind::Service).map(|it| &it.subject.name).collect();
+        let broken: Vec<_> = all
+            .filter(|it| it.subject.kind == SubjectKind::Service)
+            .map(|it| &it.subject.name)
+            .collect();
         assert_eq!(broken, predicted);
     }
 }
@@ -58,5 +74,8 @@ fn loss_of_worker_has_the_predicted_effect() {
 fn single_node_gets_one_line() {
     let mut cluster = VirtualCluster::new(1, 1);
     start(&mut cluster, database("n1"));
-    assert_eq!(outline(&node_losses(&facts(&cluster), &mut Seeded(7))), ["advice node n1 node-loss"]);
+    assert_eq!(
+        outline(&node_losses(&facts(&cluster), &mut Seeded(7))),
+        ["advice node n1 node-loss"]
+    );
 }

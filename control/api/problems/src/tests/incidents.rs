@@ -1,5 +1,5 @@
-use mesh_core::object::Monitoring;
-use mesh_core::secret::SecretString;
+use mesh_model::object::Monitoring;
+use mesh_model::secret::SecretString;
 
 use super::*;
 use crate::incidents::{Message, Tracker};
@@ -14,8 +14,16 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
-        let stored = Monitoring { webhook: Some(SecretString::new("url")), ..Monitoring::default() };
-        Self { tracker: Tracker::default(), stored, now: Timestamp::ZERO, is_webhook_up: true }
+        let stored = Monitoring {
+            webhook: Some(SecretString::new("url")),
+            ..Monitoring::default()
+        };
+        Self {
+            tracker: Tracker::default(),
+            stored,
+            now: Timestamp::ZERO,
+            is_webhook_up: true,
+        }
     }
 
     /// Finds `problems` in `count` checks, and returns the messages that are delivered meanwhile.
@@ -53,14 +61,20 @@ fn only_lasting_problem_is_reported_once_with_its_end() {
     }
     assert_eq!(leader.check(9, &[unhealthy("db", Severity::Advice)]), NONE);
     leader.check(1, &[]);
-    assert_eq!(leader.check(4, &down), ["WARNING: service db: is down\nNext: look"]);
+    assert_eq!(
+        leader.check(4, &down),
+        ["WARNING: service db: is down\nNext: look"]
+    );
     assert_eq!([leader.check(2, &[]), leader.check(9, &down)].concat(), NONE);
     assert_eq!(
         leader.check(1, &[unhealthy("db", Severity::Critical)]),
         ["CRITICAL: service db: is down\nNext: look"]
     );
     assert_eq!(leader.check(9, &down), NONE);
-    assert_eq!(leader.check(3, &[]), ["ENDED after 4 minutes: service db: is down"]);
+    assert_eq!(
+        leader.check(3, &[]),
+        ["ENDED after 4 minutes: service db: is down"]
+    );
     assert!(leader.stored.incidents.is_empty());
 }
 
@@ -81,8 +95,14 @@ fn hidden_or_explained_problem_has_not_ended() {
     let mut leader = Leader::new();
     let db = unhealthy("db", Severity::Warning);
     leader.check(4, &[of_node(ProblemKind::DiskFull), db.clone()]);
-    let down = Problem { consequences: vec![db], ..of_node(ProblemKind::NodeDown) };
-    assert_eq!(leader.check(9, &[down]), ["WARNING: node n2: node-down\n- service db: is down\nNext: look"]);
+    let down = Problem {
+        consequences: vec![db],
+        ..of_node(ProblemKind::NodeDown)
+    };
+    assert_eq!(
+        leader.check(9, &[down]),
+        ["WARNING: node n2: node-down\n- service db: is down\nNext: look"]
+    );
     assert_eq!(leader.check(3, &[])[0].matches("ENDED").count(), 3);
 }
 
@@ -90,34 +110,69 @@ fn hidden_or_explained_problem_has_not_ended() {
 fn incidents_wait_for_webhook_within_bounds() {
     let mut leader = Leader::new();
     leader.is_webhook_up = false;
-    let many: Vec<_> = (0..500).map(|it| unhealthy(&format!("s{it}"), Severity::Warning)).collect();
+    let many: Vec<_> = (0..500)
+        .map(|it| unhealthy(&format!("s{it}"), Severity::Warning))
+        .collect();
     leader.check(4, &many);
-    leader
-        .check(4, &[many, vec![unhealthy("db", Severity::Critical), of_node(ProblemKind::Webhook)]].concat());
+    leader.check(
+        4,
+        &[
+            many,
+            vec![unhealthy("db", Severity::Critical), of_node(ProblemKind::Webhook)],
+        ]
+        .concat(),
+    );
     leader.check(3, &[]);
     leader.is_webhook_up = true;
     let sent = leader.check(1, &[]);
-    assert!(sent.iter().all(|it| it.len() <= 1800) && sent.concat().contains("service db"), "{sent:?}");
-    assert_eq!(["ENDED", ": service "].map(|it| sent.concat().matches(it).count()), [101, 100]);
+    assert!(
+        sent.iter().all(|it| it.len() <= 1800) && sent.concat().contains("service db"),
+        "{sent:?}"
+    );
+    assert_eq!(
+        ["ENDED", ": service "].map(|it| sent.concat().matches(it).count()),
+        [101, 100]
+    );
 }
 
 #[test]
 fn problems_beyond_limit_are_announced_once() {
     let mut leader = Leader::new();
-    let many: Vec<_> = (0..101).map(|it| unhealthy(&format!("s{it}"), Severity::Warning)).collect();
-    assert_eq!(leader.check(9, &many).concat().matches("WARNING: cluster: has more than 100").count(), 1);
+    let many: Vec<_> = (0..101)
+        .map(|it| unhealthy(&format!("s{it}"), Severity::Warning))
+        .collect();
+    assert_eq!(
+        leader
+            .check(9, &many)
+            .concat()
+            .matches("WARNING: cluster: has more than 100")
+            .count(),
+        1
+    );
     leader.tracker = Tracker::default();
     assert_eq!(leader.check(9, &many), NONE);
     let sent = leader.check(9, &many[1..]).concat();
-    assert!(sent.contains("WARNING: service s100") && sent.matches("ENDED").count() == 2, "{sent}");
+    assert!(
+        sent.contains("WARNING: service s100") && sent.matches("ENDED").count() == 2,
+        "{sent}"
+    );
 }
 
 #[test]
 fn further_outage_under_known_or_changing_cause_is_reported() {
     let mut leader = Leader::new();
     let [db, web, app] = ["db", "web", "app"].map(|name| unhealthy(name, Severity::Critical));
-    let with = |kind, consequences| Problem { severity: Severity::Critical, consequences, ..of_node(kind) };
-    assert_eq!(leader.check(9, &[with(ProblemKind::NodeDown, vec![db.clone()])]).len(), 1);
+    let with = |kind, consequences| Problem {
+        severity: Severity::Critical,
+        consequences,
+        ..of_node(kind)
+    };
+    assert_eq!(
+        leader
+            .check(9, &[with(ProblemKind::NodeDown, vec![db.clone()])])
+            .len(),
+        1
+    );
     let sent = leader.check(9, &[with(ProblemKind::NodeDown, vec![db, web])]);
     assert_eq!(
         sent,
@@ -131,8 +186,17 @@ fn further_outage_under_known_or_changing_cause_is_reported() {
 
 #[test]
 fn message_is_bounded_in_bytes() {
-    let long =
-        Problem { cause: "😀".repeat(600), next: "😀".repeat(600), ..unhealthy("db", Severity::Warning) };
-    let sent = Leader::new().check(4, &[Problem { consequences: vec![long.clone(); 9], ..long }]);
+    let long = Problem {
+        cause: "😀".repeat(600),
+        next: "😀".repeat(600),
+        ..unhealthy("db", Severity::Warning)
+    };
+    let sent = Leader::new().check(
+        4,
+        &[Problem {
+            consequences: vec![long.clone(); 9],
+            ..long
+        }],
+    );
     assert!(sent[0].len() <= 1800, "{}", sent[0].len());
 }

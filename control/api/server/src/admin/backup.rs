@@ -47,7 +47,12 @@ pub async fn create(
     }
     let store = api.cluster.manager()?.read().await?;
     blocking(move || {
-        Ok(backup::encrypt(&store.to_snapshot(), &passphrase, KdfCost::PASSPHRASE, &mut SystemEntropy)?)
+        Ok(backup::encrypt(
+            &store.to_snapshot(),
+            &passphrase,
+            KdfCost::PASSPHRASE,
+            &mut SystemEntropy,
+        )?)
     })
     .await
 }
@@ -58,7 +63,9 @@ pub async fn create(
 pub async fn key(State(api): State<AdminApi>) -> Result<JsonResponse<BackupKey>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let cluster = store.cluster().ok_or(ApiError::NoCluster)?;
-    Ok(JsonResponse(BackupKey { key: cluster.unlock_key.expose().to_owned() }))
+    Ok(JsonResponse(BackupKey {
+        key: cluster.unlock_key.expose().to_owned(),
+    }))
 }
 
 /// Handles `POST /mesh/v1/restore`.
@@ -97,7 +104,10 @@ pub async fn start_cluster(
     let node = api.backend.restore(validate(request, store.clone())?).await?;
     Ok(RestoredCluster {
         node_id: node.to_string(),
-        services: store.services().filter(|service| !service.spec.is_attachment()).count() as u64,
+        services: store
+            .services()
+            .filter(|service| !service.spec.is_attachment())
+            .count() as u64,
         networks: store.networks().count() as u64,
         secrets: store.secrets().iter().count() as u64,
         configs: store.configs().iter().count() as u64,
@@ -109,13 +119,18 @@ pub async fn start_cluster(
 async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiError> {
     let mut file = Vec::new();
     let mut has_more = read_more(body, &mut file).await?;
-    let line = file.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+    let line = file
+        .split_inclusive(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
     let (request, length) = (decode(line)?, line.len());
     file.drain(..length);
     backup::check_format(&file)?;
     while has_more {
         if file.len() > RESTORE_BODY_MAX {
-            return Err(ApiError::TooLarge { limit: RESTORE_BODY_MAX });
+            return Err(ApiError::TooLarge {
+                limit: RESTORE_BODY_MAX,
+            });
         }
         has_more = read_more(body, &mut file).await?;
     }
@@ -124,21 +139,38 @@ async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiEr
 
 fn validate(request: &RestoreRequest, store: Store) -> Result<requests::RestoreRequest, ApiError> {
     let invalid = |field: &'static str, error| {
-        let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
+        let nodes: Vec<_> = store
+            .nodes()
+            .map(|node| node.description.hostname.as_str())
+            .collect();
         ApiError::field(
             field,
-            format!("{error}; the backup has the nodes {} (specify one of these nodes)", nodes.join(", ")),
+            format!(
+                "{error}; the backup has the nodes {} (specify one of these nodes)",
+                nodes.join(", ")
+            ),
         )
     };
     let replaced = match request.replace_node.as_str() {
         "" => None,
-        name => Some(store.find_node(name).map_err(|error| invalid("ReplaceNode", error))?),
+        name => Some(
+            store
+                .find_node(name)
+                .map_err(|error| invalid("ReplaceNode", error))?,
+        ),
     };
-    let removed = request.remove_nodes.iter().map(|name| find_for_removal(&store, name));
-    let removed_nodes =
-        removed.collect::<Result<Vec<_>, _>>().map_err(|error| invalid("RemoveNodes", error))?;
+    let removed = request
+        .remove_nodes
+        .iter()
+        .map(|name| find_for_removal(&store, name));
+    let removed_nodes = removed
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| invalid("RemoveNodes", error))?;
     if replaced.is_some_and(|node| removed_nodes.contains(&node.id)) {
-        return Err(ApiError::field("RemoveNodes", "a node cannot be both replaced and removed"));
+        return Err(ApiError::field(
+            "RemoveNodes",
+            "a node cannot be both replaced and removed",
+        ));
     }
     let availability = match replaced {
         Some(replaced) if request.availability.is_empty() => replaced.spec.availability,
@@ -157,20 +189,26 @@ fn validate(request: &RestoreRequest, store: Store) -> Result<requests::RestoreR
 }
 
 fn passphrase(encoded: &str) -> Result<Vec<u8>, ApiError> {
-    BASE64_STANDARD.decode(encoded).map_err(|_| ApiError::field("Passphrase", "expected base64"))
+    BASE64_STANDARD
+        .decode(encoded)
+        .map_err(|_| ApiError::field("Passphrase", "expected base64"))
 }
 
 /// Runs CPU-intensive `work` on the blocking thread pool.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    spawn_blocking(work)
-        .await
-        .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })?
+    spawn_blocking(work).await.map_err(|error| ApiError::Cluster {
+        message: error.to_string(),
+        retry: false,
+    })?
 }
 
 impl From<BackupError> for ApiError {
     fn from(error: BackupError) -> Self {
-        Self::Refused { status: StatusCode::BAD_REQUEST, message: error.to_string() }
+        Self::Refused {
+            status: StatusCode::BAD_REQUEST,
+            message: error.to_string(),
+        }
     }
 }

@@ -7,9 +7,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use mesh_api::certificate::{Certificate, InternalAuthority};
 use mesh_convert::time_text;
-use mesh_core::certificates;
-use mesh_core::route::Host;
-use mesh_manager::https_certificates::{self, StoreError};
+use mesh_core::features::certificates;
+use mesh_manager::jobs::https_certificates::{self, StoreError};
+use mesh_model::route::Host;
 use mesh_raft::TransactError;
 use mesh_rpc::clock::now;
 
@@ -24,7 +24,10 @@ use crate::http::extract::Path;
 pub async fn list(State(api): State<ClusterApi>) -> Result<Json<Vec<Certificate>>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let shown = certificates::statuses(&store, now()).map(|(host, status)| {
-        let (error, remedy) = status.problem.map(|it| (it.message, it.remedy.to_owned())).unwrap_or_default();
+        let (error, remedy) = status
+            .problem
+            .map(|it| (it.message, it.remedy.to_owned()))
+            .unwrap_or_default();
         Certificate {
             host: host.to_string(),
             issuer: status.issuer,
@@ -47,9 +50,14 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<Vec<Certificate>
 /// Returns the `InternalAuthority`, which is created on first use.
 pub async fn authority(State(api): State<ClusterApi>) -> Result<Json<InternalAuthority>, ApiError> {
     match https_certificates::authority(api.cluster.manager()?.as_ref()).await {
-        Ok(keys) => Ok(Json(InternalAuthority { root_certificate: keys.root })),
+        Ok(keys) => Ok(Json(InternalAuthority {
+            root_certificate: keys.root,
+        })),
         Err(StoreError::Authority(TransactError::Propose(error))) => Err(error.into()),
-        Err(error) => Err(ApiError::Cluster { message: error.to_string(), retry: true }),
+        Err(error) => Err(ApiError::Cluster {
+            message: error.to_string(),
+            retry: true,
+        }),
     }
 }
 
@@ -57,9 +65,13 @@ pub async fn authority(State(api): State<ClusterApi>) -> Result<Json<InternalAut
 ///
 /// Starts a renewal or a retry at once, and does not wait for its result.
 pub async fn renew(State(api): State<ClusterApi>, Path(host): Path) -> Result<StatusCode, ApiError> {
-    let host = host.parse::<Host>().map_err(|error| ApiError::field("host", error.to_string()))?;
-    commit(api.cluster.manager()?.as_ref(), |store, _| Ok(((), certificates::renew(store, &host, now())?)))
-        .await?;
+    let host = host
+        .parse::<Host>()
+        .map_err(|error| ApiError::field("host", error.to_string()))?;
+    commit(api.cluster.manager()?.as_ref(), |store, _| {
+        Ok(((), certificates::renew(store, &host, now())?))
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -69,9 +81,15 @@ pub async fn renew(State(api): State<ClusterApi>, Path(host): Path) -> Result<St
 pub async fn rotate(State(api): State<ClusterApi>) -> Result<StatusCode, ApiError> {
     commit(api.cluster.manager()?.as_ref(), |store, _| {
         let cluster = store.cluster().ok_or(ApiError::NoCluster)?;
-        let keys = mesh_identity::https::create_authority(cluster.id, now())
-            .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })?;
-        Ok((StatusCode::NO_CONTENT, certificates::replace_keys(store, cluster, keys, now())))
+        let keys =
+            mesh_identity::https::create_authority(cluster.id, now()).map_err(|error| ApiError::Cluster {
+                message: error.to_string(),
+                retry: false,
+            })?;
+        Ok((
+            StatusCode::NO_CONTENT,
+            certificates::replace_keys(store, cluster, keys, now()),
+        ))
     })
     .await
 }

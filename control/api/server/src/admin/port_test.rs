@@ -56,10 +56,16 @@ pub async fn run(
 ) -> Result<JsonResponse<PortTestResult>, ApiError> {
     let (own, vxlan) = own_ports(&api)?;
     if test.udp_ports != own.udp_ports {
-        return Err(ApiError::field("UdpPorts", format!("the cluster uses the ports {:?}", own.udp_ports)));
+        return Err(ApiError::field(
+            "UdpPorts",
+            format!("the cluster uses the ports {:?}", own.udp_ports),
+        ));
     }
     if test.hosts.len() > HOSTS_MAX {
-        return Err(ApiError::field("Hosts", format!("specify at most {HOSTS_MAX} addresses")));
+        return Err(ApiError::field(
+            "Hosts",
+            format!("specify at most {HOSTS_MAX} addresses"),
+        ));
     }
     let _permit = RUNNING
         .try_acquire()
@@ -79,14 +85,26 @@ pub async fn run(
 fn own_ports(api: &ClusterApi) -> Result<(ManagerPorts, SocketAddr), ApiError> {
     let store = api.cluster.manager()?.store();
     let vxlan_port = store.cluster().ok_or(ApiError::NoCluster)?.spec.data_path_port;
-    let node = api.cluster.info().node.and_then(|id| store.node(id)).ok_or(ApiError::NotManager)?;
+    let node = api
+        .cluster
+        .info()
+        .node
+        .and_then(|id| store.node(id))
+        .ok_or(ApiError::NotManager)?;
     let management = node.manager.as_ref().ok_or(ApiError::NotManager)?.addr;
     let data_path = node.status.data_path_addr;
     let is_encrypted = store.encryption().encrypts();
     let ports = ManagerPorts {
         hostname: node.description.hostname.clone(),
-        addresses: NodeAddresses { management, data_path },
-        udp_ports: if is_encrypted { vec![PROBE_PORT] } else { vec![vxlan_port, PROBE_PORT] },
+        addresses: NodeAddresses {
+            management,
+            data_path,
+        },
+        udp_ports: if is_encrypted {
+            vec![PROBE_PORT]
+        } else {
+            vec![vxlan_port, PROBE_PORT]
+        },
         is_encrypted,
     };
     Ok((ports, SocketAddr::new(data_path, vxlan_port)))
@@ -109,12 +127,20 @@ impl Exchange {
         // The kernel may lack IPv6.
         receivers.extend(open_receiver(Domain::IPV6, test.token).ok());
         let mut senders = Vec::new();
-        for &host in test.hosts.iter().filter(|host| host.is_ipv4() || receivers.len() > 1) {
+        for &host in test
+            .hosts
+            .iter()
+            .filter(|host| host.is_ipv4() || receivers.len() > 1)
+        {
             for &port in &test.udp_ports {
                 senders.push(open_sender(SocketAddr::new(host, port), vxlan)?);
             }
         }
-        Ok(Self { test, senders, receivers })
+        Ok(Self {
+            test,
+            senders,
+            receivers,
+        })
     }
 
     /// Connects to the other machine, and exchanges datagrams with it until `is_done` returns `true`. The arguments of
@@ -133,7 +159,10 @@ impl Exchange {
             arrivals
         };
         let (connect_error, arrivals) = tokio::join!(connect_error(self.test.connect), datagrams);
-        PortTestResult { connect_error, arrivals }
+        PortTestResult {
+            connect_error,
+            arrivals,
+        }
     }
 
     fn send(&self) {
@@ -152,7 +181,10 @@ impl Exchange {
                     && self.test.udp_ports.contains(&port)
                     && arrivals.iter().all(|known| known.port != port)
                 {
-                    arrivals.push(Arrival { port, source: from.ip() });
+                    arrivals.push(Arrival {
+                        port,
+                        source: from.ip(),
+                    });
                 }
             }
         }
@@ -168,8 +200,11 @@ async fn connect_error(addr: Option<SocketAddr>) -> Option<String> {
 
 /// Returns a socket, and the address to which it must send so that a datagram arrives at `destination`.
 fn open_sender(destination: SocketAddr, vxlan: Option<SocketAddr>) -> io::Result<(UdpSocket, SocketAddr)> {
-    let any: IpAddr =
-        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if destination.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let vxlan = vxlan.filter(|own| own.port() == destination.port());
     let socket = UdpSocket::bind((vxlan.map_or(any, |own| own.ip()), 0))?;
     socket.set_nonblocking(true)?;
@@ -205,7 +240,11 @@ fn open_receiver(domain: Domain, token: u64) -> io::Result<UdpSocket> {
 /// Returns the destination port of a packet that ends with `token`. A raw socket returns the IP header only for IPv4.
 fn destination_port(packet: &[u8], has_ip_header: bool, token: u64) -> Option<u16> {
     let headers = packet.strip_suffix(&token.to_be_bytes())?;
-    let udp = if has_ip_header { usize::from(headers.first()? & 0xf) * 4 } else { 0 };
+    let udp = if has_ip_header {
+        usize::from(headers.first()? & 0xf) * 4
+    } else {
+        0
+    };
     Some(u16::from_be_bytes(*headers.get(udp + 2..)?.first_chunk()?))
 }
 

@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use mesh_core::id::NodeId;
-use mesh_core::spec::{Availability, ClusterSpec};
 use mesh_core::store::Store;
+use mesh_model::id::NodeId;
+use mesh_model::spec::{Availability, ClusterSpec};
 
 /// The container runtime that a user requests for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

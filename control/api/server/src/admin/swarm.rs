@@ -9,8 +9,8 @@ use mesh_api::engine::swarm::{
 };
 use mesh_convert::{cluster, encryption, force_new_cluster, node};
 use mesh_core::command::{UpdateCluster, update_cluster};
-use mesh_core::secret::SecretString;
 use mesh_identity::{TokenSecret, UnlockKey};
+use mesh_model::secret::SecretString;
 use mesh_rpc::clock::now;
 
 use super::AdminApi;
@@ -24,8 +24,14 @@ pub async fn inspect(State(api): State<AdminApi>) -> Result<JsonResponse<Swarm>,
     let store = api.cluster.manager()?.read().await?;
     let found = store.cluster().ok_or(ApiError::NoCluster)?;
     let tokens = api.backend.join_tokens()?;
-    let tokens = JoinTokens { worker: tokens.worker, manager: tokens.manager };
-    Ok(JsonResponse(Swarm { encryption: encryption::show(&store), ..cluster::show(found, Some(tokens)) }))
+    let tokens = JoinTokens {
+        worker: tokens.worker,
+        manager: tokens.manager,
+    };
+    Ok(JsonResponse(Swarm {
+        encryption: encryption::show(&store),
+        ..cluster::show(found, Some(tokens))
+    }))
 }
 
 /// Handles `POST /swarm/init` and returns the node's ID. With `dryRun=1`, which requires `ForceNewCluster`, it only
@@ -68,7 +74,10 @@ pub async fn join(
     Json(request): Json<JoinRequest>,
 ) -> Result<Response, ApiError> {
     if request.remote_addrs.is_empty() {
-        return Err(ApiError::field("RemoteAddrs", "at least one manager address is required"));
+        return Err(ApiError::field(
+            "RemoteAddrs",
+            "at least one manager address is required",
+        ));
     }
     if request.join_token.is_empty() {
         return Err(ApiError::field(
@@ -98,7 +107,9 @@ pub async fn join(
 /// Parses the name of a container runtime. Returns `None` if `text` is empty.
 pub fn runtime(text: &str) -> Result<Option<RuntimeChoice>, ApiError> {
     let choice = (!text.is_empty()).then(|| text.parse());
-    choice.transpose().map_err(|reason: &str| ApiError::field("Runtime", reason))
+    choice
+        .transpose()
+        .map_err(|reason: &str| ApiError::field("Runtime", reason))
 }
 
 /// Returns the address in `text`, or `None` if it is empty or is Docker's default listen address. With `None`, the
@@ -124,7 +135,10 @@ pub async fn update(
 ) -> Result<StatusCode, ApiError> {
     let replicated = api.cluster.manager()?;
     let version = params.version("swarm")?;
-    let (worker, manager) = (params.flag("rotateWorkerToken"), params.flag("rotateManagerToken"));
+    let (worker, manager) = (
+        params.flag("rotateWorkerToken"),
+        params.flag("rotateManagerToken"),
+    );
     let unlock_key = params.flag("rotateManagerUnlockKey");
     let rotates = commit(replicated.as_ref(), |store, entropy| {
         let found = store.cluster().ok_or(ApiError::NoCluster)?;
@@ -159,8 +173,14 @@ pub async fn update(
 pub async fn unlock_key(State(api): State<AdminApi>) -> Result<JsonResponse<WireUnlockKey>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let found = store.cluster().ok_or(ApiError::NoCluster)?;
-    let key = if found.spec.autolock { found.unlock_key.expose() } else { "" };
-    Ok(JsonResponse(WireUnlockKey { unlock_key: key.to_owned() }))
+    let key = if found.spec.autolock {
+        found.unlock_key.expose()
+    } else {
+        ""
+    };
+    Ok(JsonResponse(WireUnlockKey {
+        unlock_key: key.to_owned(),
+    }))
 }
 
 /// Handles `POST /swarm/unlock`.

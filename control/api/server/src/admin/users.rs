@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use mesh_api::user::{User as WireUser, UserCreate, UserCreated};
 use mesh_convert::{service, time_text};
 use mesh_core::command::{add_user, remove_user};
-use mesh_core::user::{User, UserRole};
 use mesh_identity::{IdentityError, UserAuthority};
+use mesh_model::user::{User, UserRole};
 use mesh_rpc::clock::now;
 
 use crate::cluster::ClusterApi;
@@ -28,14 +28,21 @@ const EXPIRY_RANGE: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration
 pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<Vec<WireUser>>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let users = store.cluster().and_then(|cluster| cluster.users.as_ref());
-    let shown = users.into_iter().flat_map(|users| &users.by_name).map(|(name, user)| WireUser {
-        name: name.to_string(),
-        role: user.role.as_str().to_owned(),
-        stack: if let UserRole::Deployer(stack) = &user.role { Some(stack.clone()) } else { None },
-        fingerprint: hex(&user.fingerprint),
-        created_at: time_text(user.created_at),
-        expires_at: time_text(user.expires_at),
-    });
+    let shown = users
+        .into_iter()
+        .flat_map(|users| &users.by_name)
+        .map(|(name, user)| WireUser {
+            name: name.to_string(),
+            role: user.role.as_str().to_owned(),
+            stack: if let UserRole::Deployer(stack) = &user.role {
+                Some(stack.clone())
+            } else {
+                None
+            },
+            fingerprint: hex(&user.fingerprint),
+            created_at: time_text(user.created_at),
+            expires_at: time_text(user.expires_at),
+        });
     Ok(JsonResponse(shown.collect()))
 }
 
@@ -60,11 +67,21 @@ pub async fn add(
         }
         _ => return Err(ApiError::field("Role", "expected viewer, deployer or admin")),
     };
-    let expiry = if request.expiry == 0 { EXPIRY_DEFAULT } else { Duration::from_nanos(request.expiry) };
+    let expiry = if request.expiry == 0 {
+        EXPIRY_DEFAULT
+    } else {
+        Duration::from_nanos(request.expiry)
+    };
     if !EXPIRY_RANGE.contains(&expiry) {
-        return Err(ApiError::field("Expiry", "must be between one minute and ten years"));
+        return Err(ApiError::field(
+            "Expiry",
+            "must be between one minute and ten years",
+        ));
     }
-    let broken_ca = |error: IdentityError| ApiError::Cluster { message: error.to_string(), retry: false };
+    let broken_ca = |error: IdentityError| ApiError::Cluster {
+        message: error.to_string(),
+        retry: false,
+    };
     let replicated = api.cluster.manager()?;
     let created = commit(replicated.as_ref(), |store, _| {
         let cluster = store.cluster().ok_or(ApiError::NoCluster)?;
@@ -83,7 +100,10 @@ pub async fn add(
             created_at,
             expires_at: created_at + expiry,
         };
-        let created = UserCreated { certificate: issued.pem, root_certificate: users.root.clone() };
+        let created = UserCreated {
+            certificate: issued.pem,
+            root_certificate: users.root.clone(),
+        };
         Ok((created, add_user(store, users, name.clone(), user)?))
     });
     Ok((StatusCode::CREATED, JsonResponse(created.await?)))
@@ -93,6 +113,9 @@ pub async fn add(
 ///
 /// Removes a user. Every manager rejects the user's certificate from then on, and closes the user's connections.
 pub async fn remove(State(api): State<ClusterApi>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    commit(api.cluster.manager()?.as_ref(), |store, _| Ok(((), remove_user(store, &name, now())?))).await?;
+    commit(api.cluster.manager()?.as_ref(), |store, _| {
+        Ok(((), remove_user(store, &name, now())?))
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -5,29 +5,18 @@
 //!
 //! Requests that do not change the store, such as `exec`, are recorded by `routing/data_access.rs`.
 
-use std::time::Duration;
-
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Store, Transaction, Write};
-use mesh_process::limits::Resource;
+use mesh_manager::commit::append_audit_records;
 
 use super::ClusterBackend;
 use crate::http::next::Next;
 
 /// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
 pub const CALLER_HEADER: &str = "mesh-caller";
-
-/// The age below which the eviction of a record is reported. Evicting older records is routine.
-const RECENT: Duration = Duration::from_hours(1);
-
-const AUDIT_TRAIL: Resource = Resource {
-    name: "audit-trail",
-    finding: "filled the audit trail within an hour, so its recent records are being lost; inspect them with \
-              `meshctl events --filter type=audit --since 1h`",
-};
 
 tokio::task_local! {
     /// The value of [`CALLER_HEADER`] in the request that the current Tokio task is serving. It is task-local so that
@@ -57,8 +46,13 @@ pub async fn serve_as(
 
 /// Reads the client's name from [`CALLER_HEADER`] and makes it available to [`add_records`].
 pub async fn with_caller(request: Request, next: Next<'_>) -> Response {
-    let caller = request.headers().get(CALLER_HEADER).and_then(|caller| caller.to_str().ok());
-    CALLER.scope(caller.unwrap_or_default().to_owned(), next.run(request)).await
+    let caller = request
+        .headers()
+        .get(CALLER_HEADER)
+        .and_then(|caller| caller.to_str().ok());
+    CALLER
+        .scope(caller.unwrap_or_default().to_owned(), next.run(request))
+        .await
 }
 
 /// Attributes the changes that `work` makes in another Tokio task to the client of the current request.
@@ -66,30 +60,28 @@ pub fn with_current_caller<F: Future>(work: F) -> impl Future<Output = F::Output
     CALLER.scope(CALLER.try_with(Clone::clone).unwrap_or_default(), work)
 }
 
-/// Attributes the changes that `work` makes to the leader itself.
-pub fn as_leader<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    CALLER.scope("leader@".to_owned(), work)
-}
-
 /// Appends audit records to `transaction` that describe its changes to `store`.
 pub fn add_records(store: &Store, transaction: &mut Transaction) {
     let records = mesh_convert::audit::records(store, transaction);
-    transaction.writes.extend(records.into_iter().map(attributed));
-    let oldest = store.oldest_audit_record_of_dominant_user();
-    if let Some(oldest) = oldest.filter(|oldest| transaction.at.since(oldest.at) < RECENT) {
-        AUDIT_TRAIL.reached(format_args!("user {}", oldest.user));
-    }
+    append_audit_records(store, transaction, records.into_iter().map(attributed));
 }
 
 /// Returns the name of the client of the current request.
 pub fn current_user() -> String {
     let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
-    caller.split_once('@').map_or("unknown", |(user, _)| user).to_owned()
+    caller
+        .split_once('@')
+        .map_or("unknown", |(user, _)| user)
+        .to_owned()
 }
 
 /// Returns the write that appends `record` to the audit trail, with the client of the current request as its user.
 pub fn attributed(record: AuditRecord) -> Write {
     let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
     let (user, node) = caller.split_once('@').unwrap_or(("unknown", ""));
-    Write::Audit(AuditRecord { user: user.to_owned(), node: node.to_owned(), ..record })
+    Write::Audit(AuditRecord {
+        user: user.to_owned(),
+        node: node.to_owned(),
+        ..record
+    })
 }

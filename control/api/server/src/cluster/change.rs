@@ -1,8 +1,9 @@
 //! Commits API changes as Raft transactions.
 
 use axum::http::StatusCode;
-use mesh_core::id::Entropy;
 use mesh_core::store::{Object, Store, Transaction, Write};
+use mesh_manager::commit::CommitError;
+use mesh_model::id::Entropy;
 use mesh_raft::proposal::ProposalEncodeError;
 use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
 use mesh_rpc::entropy::SystemEntropy;
@@ -30,9 +31,7 @@ pub async fn commit<T>(
         TransactError::Refused(refusal) => refusal,
         TransactError::Read(error) => error.into(),
         TransactError::Propose(error) => error.into(),
-        conflict @ TransactError::Conflict(_) => {
-            ApiError::Cluster { message: conflict.to_string(), retry: true }
-        }
+        TransactError::Conflict(conflict) => CommitError::Conflict(conflict).into(),
     })
 }
 
@@ -46,7 +45,13 @@ pub fn check_own_certificates(
     transaction: &Transaction,
 ) -> Result<(), ApiError> {
     for write in &transaction.writes {
-        let Write::Put { object: Object::Service(new), .. } = write else { continue };
+        let Write::Put {
+            object: Object::Service(new),
+            ..
+        } = write
+        else {
+            continue;
+        };
         for (host, name) in &new.spec.labels.parsed().routes.certificates {
             let mut known = store
                 .service(new.id)
@@ -57,7 +62,7 @@ pub fn check_own_certificates(
                 && let Err(error) = mesh_identity::https::import(secret, host, transaction.at)
             {
                 let reason = format!("secret {name}: {error}; it must hold the host's chain and key");
-                return Err(ApiError::field(mesh_core::label::CERTIFICATE, reason));
+                return Err(ApiError::field(mesh_model::label::CERTIFICATE, reason));
             }
         }
     }
@@ -71,27 +76,38 @@ pub fn detach<T: Send + 'static, E: Into<ApiError> + Send + 'static>(
     let work = tokio::spawn(audit::with_current_caller(work).in_current_span());
     async {
         work.await
-            .map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?
+            .map_err(|error| ApiError::Cluster {
+                message: error.to_string(),
+                retry: true,
+            })?
             .map_err(Into::into)
     }
 }
 
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
-        Self::Cluster { message: error.to_string(), retry: true }
+        CommitError::Read(error).into()
     }
 }
 
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
-        let message = match &error {
-            ProposeError::Encode(ProposalEncodeError::Version(refusal)) => {
-                return Self::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() };
-            }
-            ProposeError::Encode(_) => return Self::Cluster { message: error.to_string(), retry: false },
-            error if error.is_outcome_unknown() => error.to_string(),
-            error => format!("{error}; the change was not made, so try again"),
-        };
-        Self::Cluster { message, retry: true }
+        CommitError::Propose(error).into()
+    }
+}
+
+impl From<CommitError> for ApiError {
+    fn from(error: CommitError) -> Self {
+        let message = error.to_string();
+        match error {
+            CommitError::Propose(ProposeError::Encode(ProposalEncodeError::Version(_))) => Self::Refused {
+                status: StatusCode::BAD_REQUEST,
+                message,
+            },
+            _ => Self::Cluster {
+                message,
+                retry: error.is_retryable(),
+            },
+        }
     }
 }

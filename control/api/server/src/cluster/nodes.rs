@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use mesh_core::id::NodeId;
-use mesh_core::object::{Node, NodeState};
-use mesh_core::store::{LookupError, ObjectKind, Store, pick_one};
-use mesh_manager::node_clients::{NodeClient, NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_core::store::{LookupError, Store, pick_one};
+use mesh_manager::node_clients::{self, CallFailure, NodeClient, QueryError};
+use mesh_model::id::NodeId;
+use mesh_model::object::{Node, NodeState, ObjectKind};
+use mesh_node_service::ServiceError;
 use mesh_rpc::proto::Document;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use super::ClusterBackend;
 use crate::error::ApiError;
@@ -18,13 +17,13 @@ use crate::error::ApiError;
 /// The reason why a node's part of a cluster-wide response is missing.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    #[error("the node is down")]
+    #[error("{}", QueryError::Down)]
     Down,
-    #[error("its meshd is not connected to the leader")]
+    #[error("{}", QueryError::NotConnected)]
     NotConnected,
-    #[error("the node did not respond within {} s", limit.as_secs())]
+    #[error("{}", QueryError::TimedOut { limit: *limit })]
     TimedOut { limit: Duration },
-    #[error("the node sent an invalid response")]
+    #[error("{}", QueryError::InvalidResponse)]
     InvalidResponse,
     #[error("the node closed the stream")]
     Ended,
@@ -36,18 +35,27 @@ pub enum NodeError {
     ConnectionLost,
     #[error("its meshd runs with --traffic-metrics off")]
     TrafficMetricsOff,
-    #[error("{}", describe(.0))]
+    #[error("{}", CallFailure(.0.clone()).summary())]
     Call(Status),
     #[error(transparent)]
     Api(#[from] ApiError),
 }
 
-/// Describes a failed gRPC call to a node. The node's own error text is omitted, because it could contain terminal
-/// escape sequences.
-fn describe(status: &Status) -> String {
-    match NodeRequestError::of(status) {
-        Some(error) => error.to_string(),
-        None => format!("the node responded with {}", ApiError::from(status.clone()).status()),
+impl From<QueryError> for NodeError {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::Down => Self::Down,
+            QueryError::NotConnected => Self::NotConnected,
+            QueryError::TimedOut { limit } => Self::TimedOut { limit },
+            QueryError::InvalidResponse => Self::InvalidResponse,
+            QueryError::Call(CallFailure(status)) => Self::Call(status),
+        }
+    }
+}
+
+impl From<ServiceError> for NodeError {
+    fn from(error: ServiceError) -> Self {
+        Self::Api(error.into())
     }
 }
 
@@ -61,39 +69,15 @@ pub async fn query<T: DeserializeOwned, F: Future<Output = Result<Response<Docum
     send: impl FnOnce(NodeClient) -> F,
 ) -> Result<T, NodeError> {
     let clients = cluster.node_clients().ok_or(ApiError::NotManager)?;
-    if store.node(node).is_none_or(|node| node.status.state.is_down_or_left()) {
-        return Err(NodeError::Down);
-    }
-    if !clients.is_connected(node) {
-        return Err(NodeError::NotConnected);
-    }
-    let response = timeout(limit, send(clients.client(node, RESPONSE_TIMEOUT))).await;
-    let response = response.map_err(|_| NodeError::TimedOut { limit })?.map_err(NodeError::Call)?;
-    decode(response.get_ref()).map_err(|_| NodeError::InvalidResponse)
-}
-
-/// Encodes `value` as JSON for a message to another node.
-pub fn encode(value: &impl Serialize) -> Document {
-    Document { json: serde_json::to_vec(value).unwrap_or_default() }
-}
-
-/// Decodes the JSON in a message from another node.
-pub fn decode<T: DeserializeOwned>(document: &Document) -> Result<T, ApiError> {
-    let message = "another node sent an invalid message".to_owned();
-    serde_json::from_slice(&document.json).map_err(|_| ApiError::Cluster { message, retry: false })
-}
-
-/// Returns the next message of a stream. Fails if the stream ends or stalls for [`RESPONSE_TIMEOUT`].
-pub async fn expect_message<T>(messages: &mut Streaming<T>) -> Result<T, ApiError> {
-    let message = timeout(RESPONSE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None))?;
-    let missing = "the other node closed the connection or did not send data in time; try again";
-    message.ok_or_else(|| ApiError::Cluster { message: missing.to_owned(), retry: true })
+    Ok(node_clients::query(&clients, store, node, limit, send).await?)
 }
 
 /// Finds the node to remove. Unlike [`Store::find_node`], fails if a node that has left has the same host name.
 pub fn find_for_removal(store: &Store, reference: &str) -> Result<NodeId, LookupError> {
-    let named =
-        store.nodes().map(AsRef::as_ref).filter(|node: &&Node| node.description.hostname == reference);
+    let named = store
+        .nodes()
+        .map(AsRef::as_ref)
+        .filter(|node: &&Node| node.description.hostname == reference);
     let describe = |node: &&Node| {
         let state = match node.status.state {
             NodeState::Unknown => "Unknown",

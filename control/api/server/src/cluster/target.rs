@@ -15,7 +15,9 @@ pub struct Target {
 
 impl Target {
     pub fn request(&self) -> ContainerRequest {
-        ContainerRequest { container: self.name.clone() }
+        ContainerRequest {
+            container: self.name.clone(),
+        }
     }
 }
 

@@ -12,12 +12,15 @@ use mesh_runtime::images::Digest;
 
 use super::DockerApi;
 use super::images::describe;
-use super::objects::stack_images::REPOSITORY;
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
 
+/// The repository under which the node lists the digests of uploads.
+pub const REPOSITORY: &str = "mesh/upload";
+
 fn parse_id(id: &str) -> Result<Digest, ApiError> {
-    id.parse().map_err(|_| ApiError::field("id", "expected sha256:DIGEST"))
+    id.parse()
+        .map_err(|_| ApiError::field("id", "expected sha256:DIGEST"))
 }
 
 /// Handles `GET /mesh/v1/images/ID`.
@@ -28,7 +31,9 @@ pub async fn inspect(
     State(api): State<DockerApi>,
     Path(id): Path,
 ) -> Result<JsonResponse<ImageInspect>, ApiError> {
-    Ok(JsonResponse(describe(api.backend.images().inspect(&parse_id(&id)?.to_string()).await?)))
+    Ok(JsonResponse(describe(
+        api.backend.images().inspect(&parse_id(&id)?.to_string()).await?,
+    )))
 }
 
 /// Handles `PUT /mesh/v1/images/ID`.
@@ -49,7 +54,10 @@ pub async fn receive(
         "" => images.receive(archive, &reference),
         base => images.receive_onto(base, archive, &reference),
     };
-    api.image_uploads.stream_to(body, store).await?;
+    api.node
+        .image_uploads
+        .stream_to(body.into_data_stream(), store)
+        .await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -63,6 +71,9 @@ pub async fn tag(
     Path(id): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.images().tag(&parse_id(&id)?.to_string(), params.text("name")).await?;
+    api.backend
+        .images()
+        .tag(&parse_id(&id)?.to_string(), params.text("name"))
+        .await?;
     Ok(StatusCode::CREATED)
 }

@@ -1,26 +1,21 @@
 //! API handlers for the containers of tasks.
 //!
 //! `routing/task_node.rs` finds the node that runs a container. The handlers then call the `Node` gRPC service
-//! (`node_service.rs`) on that node, so `logs` and `exec` work from every manager.
+//! ([`mesh_node_service`]) on that node, so `logs` and `exec` work from every manager.
 
 pub mod archive;
 pub mod debug;
 mod engine_containers;
 pub mod exec;
-pub mod exec_runner;
-pub mod exec_sessions;
 pub mod filter;
 pub mod logs;
 pub mod port_forward;
 pub(crate) mod retained_logs;
 pub mod service_logs;
-pub mod show;
 pub mod size;
 pub mod stats;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
@@ -29,13 +24,10 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use futures_util::TryStreamExt;
 use mesh_api::engine::container::ContainerWait;
-use mesh_core::id::TaskId;
-use mesh_core::label::ATTACHMENT;
-use mesh_core::object::Health;
-use mesh_core::store::{ObjectKind, pick_one};
+use mesh_model::label::ATTACHMENT;
+use mesh_node_service::containers::{health, show};
 use mesh_rpc::proto::{KillRequest, RemoveRequest};
-use mesh_runtime::Runtime;
-use mesh_runtime::task::{ExistingTask, RunState, signal_number};
+use mesh_runtime::task::{ExistingTask, signal_number};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
@@ -43,28 +35,15 @@ use self::filter::ContainerFilter;
 use self::size::ContainerSize;
 use super::DockerApi;
 use crate::cluster::target::{Target, document};
-use crate::error::{ApiError, conflict};
+use crate::error::ApiError;
 use crate::http::extract::Params;
 use crate::http::response;
-
-/// A snapshot of the health status of this node's tasks.
-pub struct TaskHealthSnapshot(BTreeMap<TaskId, Health>);
-
-impl TaskHealthSnapshot {
-    pub fn of(&self, task: &ExistingTask) -> Health {
-        self.0.get(&task.launch.id).copied().unwrap_or_default()
-    }
-}
-
-pub fn health(api: &DockerApi) -> TaskHealthSnapshot {
-    TaskHealthSnapshot(api.backend.health().borrow().clone())
-}
 
 /// Handles `GET /containers/json`. Lists this node's containers, newest first.
 pub async fn list(State(api): State<DockerApi>, uri: Uri, params: Params) -> Result<Response, ApiError> {
     let tasks = all(&api).await;
     let wanted = ContainerFilter::read(&api, &params, &tasks).await?;
-    let health = health(&api);
+    let health = health(&api.node);
     let own = tasks.iter().filter(|task| wanted.matches(task, health.of(task)));
     let mut found = Vec::new();
     for task in own {
@@ -86,7 +65,9 @@ pub async fn list(State(api): State<DockerApi>, uri: Uri, params: Params) -> Res
 /// A standalone container can have a helper task that only holds its network namespace. On a node without a Docker
 /// Engine, the list omits these helper tasks. The container itself is listed, with the addresses of its helper task.
 pub async fn all(api: &DockerApi) -> Vec<ExistingTask> {
-    let Ok(runtime) = api.backend.runtime() else { return Vec::new() };
+    let Ok(runtime) = api.backend.runtime() else {
+        return Vec::new();
+    };
     let mut tasks = runtime.list().await;
     if api.backend.engine().is_none() {
         tasks.retain(|task| !task.launch.labels.contains_key(ATTACHMENT));
@@ -136,7 +117,10 @@ pub async fn wait(Extension(mut target): Extension<Target>, params: Params) -> R
     // Send the response headers at once, and stream the body when the container exits. Clients take the headers as
     // confirmation that the wait has begun.
     let body = exits.map_ok(|exit| {
-        serde_json::to_vec(&ContainerWait { status_code: exit.code.into() }).unwrap_or_default()
+        serde_json::to_vec(&ContainerWait {
+            status_code: exit.code.into(),
+        })
+        .unwrap_or_default()
     });
     Ok(response::json(Body::from_stream(body)))
 }
@@ -148,7 +132,13 @@ pub async fn kill(Extension(mut target): Extension<Target>, params: Params) -> R
         text => signal_number(text)
             .ok_or_else(|| ApiError::field("signal", format!("{text:?} is not a signal")))?,
     };
-    target.node.kill(KillRequest { container: target.name, signal }).await?;
+    target
+        .node
+        .kill(KillRequest {
+            container: target.name,
+            signal,
+        })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -158,56 +148,12 @@ pub async fn remove(
     Extension(mut target): Extension<Target>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    target.node.remove(RemoveRequest { container: target.name, force: params.flag("force") }).await?;
+    target
+        .node
+        .remove(RemoveRequest {
+            container: target.name,
+            force: params.flag("force"),
+        })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-pub fn is_running(task: &ExistingTask) -> bool {
-    matches!(task.state, RunState::Running { .. })
-}
-
-/// Returns this node's runtime and the local task that `reference` names. Fails if no task or several tasks match.
-pub async fn find(api: &DockerApi, reference: &str) -> Result<(Arc<dyn Runtime>, ExistingTask), ApiError> {
-    let runtime = runtime(api, reference)?;
-    let found = select_task(runtime.list().await, reference)?;
-    Ok((runtime, found))
-}
-
-/// Returns this node's runtime. If the node has none, fails with "No such container" for `reference`.
-pub fn runtime(api: &DockerApi, reference: &str) -> Result<Arc<dyn Runtime>, ApiError> {
-    api.backend.runtime().map_err(|_| ApiError::NoContainer { reference: reference.to_owned() })
-}
-
-/// Selects a task by its name, container ID or task ID, or by a unique prefix of either ID. Fails if no task or several
-/// tasks match.
-fn select_task(tasks: Vec<ExistingTask>, reference: &str) -> Result<ExistingTask, ApiError> {
-    let name = reference.trim_start_matches('/');
-    let has_id = |task: &ExistingTask, test: &dyn Fn(&str) -> bool| {
-        test(&task.prepared.container_id)
-            || task.launch.standalone.is_none() && test(&task.launch.id.to_string())
-    };
-    let is_exact_match = |task: &ExistingTask| task.launch.name == name || has_id(task, &|id| id == name);
-    let (exact, others): (Vec<_>, Vec<_>) = tasks.into_iter().partition(is_exact_match);
-    let has_prefix = |task: &ExistingTask| !name.is_empty() && has_id(task, &|id| id.starts_with(name));
-    let prefix_matches = || others.into_iter().filter(has_prefix);
-    let found = pick_one(ObjectKind::Container, name, exact, prefix_matches, |task| task.launch.name.clone());
-    found.map_err(|error| ApiError::no_container(reference, error))
-}
-
-/// Looks up a local task like [`find`], but fails with 409 if the task is not running.
-pub async fn find_running(
-    api: &DockerApi,
-    reference: &str,
-) -> Result<(Arc<dyn Runtime>, ExistingTask), ApiError> {
-    let (runtime, found) = find(api, reference).await?;
-    if !is_running(&found) {
-        return Err(conflict(format!("Container {reference} is not running")));
-    }
-    Ok((runtime, found))
-}
-
-/// Returns the local task with exactly this ID.
-pub async fn find_task(api: &DockerApi, task: TaskId) -> Option<ExistingTask> {
-    let runtime = api.backend.runtime().ok()?;
-    runtime.list().await.into_iter().find(|found| found.launch.id == task)
 }

@@ -3,6 +3,7 @@
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::Uri;
+use mesh_node_service::containers::{health, is_running, show};
 use mesh_runtime::volume::Volume;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -55,7 +56,10 @@ pub async fn plugins() -> JsonResponse<Vec<Value>> {
 /// Handles `GET /plugins/{name}/json` by returning 404, because this node has no plugins. The handler is needed because
 /// `docker inspect` also looks up names as plugins.
 pub async fn plugin(Path(reference): Path) -> ApiError {
-    ApiError::NotFound { kind: "plugin", reference }
+    ApiError::NotFound {
+        kind: "plugin",
+        reference,
+    }
 }
 
 /// Handles `GET /system/df`. As in Docker, the response has the older fields unless the client sets `verbose`.
@@ -66,7 +70,10 @@ pub async fn of_node(
     params: Params,
 ) -> Result<JsonResponse<Value>, ApiError> {
     let wanted = repeated(&uri, "type");
-    if let Some(unknown) = wanted.iter().find(|name| KINDS.iter().all(|(kind, ..)| kind != name)) {
+    if let Some(unknown) = wanted
+        .iter()
+        .find(|name| KINDS.iter().all(|(kind, ..)| kind != name))
+    {
         let reason = format!("{unknown:?} is not one of image, container, volume or build-cache");
         return Err(ApiError::field("type", reason));
     }
@@ -107,13 +114,13 @@ async fn of_images(api: &DockerApi) -> Result<Usage, ApiError> {
 }
 
 async fn of_containers(api: &DockerApi) -> Result<Usage, ApiError> {
-    let health = containers::health(api);
+    let health = health(&api.node);
     let mut usage = Usage::default();
     for task in containers::all(api).await {
         let size = ContainerSize::measure(api, &task).await?;
-        let mut shown = json!(containers::show::summary(&task, health.of(&task)));
+        let mut shown = json!(show::summary(&task, health.of(&task)));
         size.add_to(&mut shown);
-        usage.add(shown, size.writable, containers::is_running(&task));
+        usage.add(shown, size.writable, is_running(&task));
     }
     Ok(usage)
 }
@@ -121,7 +128,9 @@ async fn of_containers(api: &DockerApi) -> Result<Usage, ApiError> {
 async fn of_volumes(api: &DockerApi) -> Result<Usage, ApiError> {
     let mut usage = Usage::default();
     for volume in api.backend.volumes().list().await? {
-        let Volume { mountpoint, users, .. } = &volume;
+        let Volume {
+            mountpoint, users, ..
+        } = &volume;
         let size = directory_size(mountpoint.clone()).await?;
         let mut shown = json!(volumes::show(&volume));
         shown["UsageData"] = json!({"Size": size, "RefCount": users.len()});

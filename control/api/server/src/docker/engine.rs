@@ -17,12 +17,12 @@ use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
 use mesh_api::engine::filter::Filters;
 use mesh_api::percent_encode;
-use mesh_core::store::{LookupError, ObjectKind};
+use mesh_core::store::LookupError;
+use mesh_model::object::ObjectKind;
 use mesh_runtime::docker::LABEL_OWNER;
+use mesh_standalone::SharedNetwork;
 use serde_json::Value;
 
-pub(crate) use self::attachments::request_sandbox;
-pub use self::attachments::{Attachments, SharedNetwork};
 use self::connection::container_name;
 pub use self::connection::{ClientUri, Engine};
 use super::DockerApi;
@@ -39,8 +39,14 @@ pub(crate) async fn pass_to_engine(
     request: Request,
     next: Next<'_>,
 ) -> Result<Response, ApiError> {
-    let engine = if rule == EngineRule::Never { None } else { api.backend.engine() };
-    let Some(engine) = engine else { return Ok(next.run(request).await) };
+    let engine = if rule == EngineRule::Never {
+        None
+    } else {
+        api.backend.engine()
+    };
+    let Some(engine) = engine else {
+        return Ok(next.run(request).await);
+    };
     let name = RawPath::of(request.extensions());
     let is_foreign = |container: Option<Value>| container.is_some_and(|container| !is_task(&container));
     let belongs_to_engine = match rule {
@@ -60,13 +66,19 @@ pub(crate) async fn pass_to_engine(
         EngineRule::ListNetworks => return networks::list(&engine, request, next).await,
         EngineRule::PruneNetworks => return networks::prune(api, &engine, request, next).await,
     };
-    if belongs_to_engine { engine.proxy(request, &api.closing).await } else { Ok(next.run(request).await) }
+    if belongs_to_engine {
+        engine.proxy(request, &api.closing).await
+    } else {
+        Ok(next.run(request).await)
+    }
 }
 
 /// Returns the container in which the Docker Engine's exec session `id` runs.
 async fn container_of_exec(engine: &Engine, id: &str) -> Option<Value> {
     let exec = engine.inspect(&format!("/exec/{id}/json")).await?;
-    engine.inspect(&format!("/containers/{}/json", exec["ContainerID"].as_str()?)).await
+    engine
+        .inspect(&format!("/containers/{}/json", exec["ContainerID"].as_str()?))
+        .await
 }
 
 fn is_task(container: &Value) -> bool {
@@ -96,8 +108,14 @@ async fn find_container(api: &DockerApi, engine: &Engine, name: &str) -> Result<
     // Engine and once in the cluster's store.
     names.dedup();
     let found = found.unwrap_or_default().filter(|_| names.len() == 1);
-    let several = LookupError::Ambiguous { kind: ObjectKind::Container, text: name.to_owned(), ids: names };
-    found.map(Some).ok_or_else(|| ApiError::no_container(name, several))
+    let several = LookupError::Ambiguous {
+        kind: ObjectKind::Container,
+        text: name.to_owned(),
+        ids: names,
+    };
+    found
+        .map(Some)
+        .ok_or_else(|| ApiError::no_container(name, several))
 }
 
 /// Handles `POST /containers/create` through the Docker Engine. If the container uses overlay networks, first creates a
@@ -112,8 +130,14 @@ async fn create(api: &DockerApi, engine: &Engine, request: Request) -> Result<Re
         Some(wanted) => api.backend.attach(wanted).await?,
         None => None,
     };
-    let Some(SharedNetwork { container: sandbox, user }) = shared else {
-        return engine.proxy(Request::from_parts(parts, Body::from(body)), &api.closing).await;
+    let Some(SharedNetwork {
+        container: sandbox,
+        user,
+    }) = shared
+    else {
+        return engine
+            .proxy(Request::from_parts(parts, Body::from(body)), &api.closing)
+            .await;
     };
     attachments::share_network_namespace(&mut container, &sandbox)?;
     parts.headers.remove(CONTENT_LENGTH);

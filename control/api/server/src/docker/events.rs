@@ -6,13 +6,11 @@
 //! Only that parameter adds the `history` event, which reports that past events are missing.
 //!
 //! Each manager reads its own store, so the stream survives a leader change. With `since`, the stream starts with the
-//! events in the manager's [`history`]. With `until`, it ends at that time.
+//! events in the manager's [`mesh_watch::EventHistory`]. With `until`, it ends at that time.
 
 mod audit;
-mod cluster;
 mod containers;
 mod engine_events;
-mod history;
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -27,14 +25,13 @@ use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
 use mesh_api::engine::filter::Filters;
 use mesh_convert::event::{FILTERS, FilterableEvent, lost_events};
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use mesh_rpc::clock::now;
+use mesh_watch::ClusterEvents;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use self::cluster::ClusterEvents;
 use self::engine_events::EngineEventForwarder;
-pub use self::history::EventHistory;
 use super::DockerApi;
 use crate::error::ApiError;
 use crate::http::Credential;
@@ -55,10 +52,18 @@ pub async fn events(
     if let (Some(since), Some(until)) = (since, until)
         && until < since
     {
-        return Err(ApiError::field("until", "must not be earlier than the `since` time"));
+        return Err(ApiError::field(
+            "until",
+            "must not be earlier than the `since` time",
+        ));
     }
     let (lines, reader) = mpsc::channel(QUEUE_LENGTH);
-    let subscriber = Subscriber { filters, since, until, lines };
+    let subscriber = Subscriber {
+        filters,
+        since,
+        until,
+        lines,
+    };
     // Subscribe to each event source before reading its current state, and before sending the response headers.
     // Otherwise the client could miss an event.
     let (replicated, mut past) = (api.cluster.manager(), Vec::new());
@@ -72,7 +77,9 @@ pub async fn events(
             let wants_tasks = types.is_some_and(|types| types.contains("task"));
             let wants_history =
                 types.is_none_or(|types| types.iter().any(|it| it != "audit" && it != "container"));
-            let lost = recorded.lost_until.max(recorded.tasks_lost_until.filter(|_| wants_tasks));
+            let lost = recorded
+                .lost_until
+                .max(recorded.tasks_lost_until.filter(|_| wants_tasks));
             let lost = lost.filter(|end| *end >= since && wants_history && params.flag("audit"));
             past.extend(lost.map(|end| lost_events(end.min(until.unwrap_or(end)))));
             past.extend(recorded.events.into_iter().filter(|item| item.time() >= since));
@@ -88,14 +95,22 @@ pub async fn events(
     let runtime = api.backend.runtime().ok();
     // Omit the Docker Engine's events if the client has set the `task` filter, because the engine does not support that
     // filter.
-    let engine = api.backend.engine().filter(|_| subscriber.filters.get("task").is_none());
+    let engine = api
+        .backend
+        .engine()
+        .filter(|_| subscriber.filters.get("task").is_none());
     if let Some(engine) = engine {
         let tasks = match &runtime {
             Some(runtime) => runtime.list().await,
             None => Vec::new(),
         };
         let own = tasks.into_iter().map(|task| task.prepared.container_id).collect();
-        senders.push(EngineEventForwarder::open(engine, own, subscriber.clone()).await.run().boxed());
+        senders.push(
+            EngineEventForwarder::open(engine, own, subscriber.clone())
+                .await
+                .run()
+                .boxed(),
+        );
     }
     if let Some(runtime) = &runtime {
         senders.push(
@@ -124,7 +139,9 @@ pub async fn events(
             () = response::closed(api.closing) => {}
         }
     });
-    Ok(json_lines(Body::from_stream(ReceiverStream::new(reader).map(Ok::<_, Infallible>))))
+    Ok(json_lines(Body::from_stream(
+        ReceiverStream::new(reader).map(Ok::<_, Infallible>),
+    )))
 }
 
 /// One client's event filters and output channel. Clones share the channel.

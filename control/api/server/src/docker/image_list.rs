@@ -62,7 +62,10 @@ struct Period {
 impl Period {
     /// Removes `since`, `before` and `until` from `filters`. Fails on an unknown image or an invalid time.
     async fn take(api: &DockerApi, filters: &mut Filters) -> Result<Self, ApiError> {
-        let mut period = Self { after: i64::MIN, before: i64::MAX };
+        let mut period = Self {
+            after: i64::MIN,
+            before: i64::MAX,
+        };
         for name in take_values(filters, "since") {
             period.after = period.after.max(creation_time(api, &name).await?);
         }
@@ -70,7 +73,10 @@ impl Period {
             period.before = period.before.min(creation_time(api, &name).await?);
         }
         for value in take_values(filters, "until") {
-            let time = parse_until(&value).ok_or(FilterError::Value { name: "until".to_owned(), value })?;
+            let time = parse_until(&value).ok_or(FilterError::Value {
+                name: "until".to_owned(),
+                value,
+            })?;
             period.before = period.before.min(time.0.div_ceil(1_000_000_000).cast_signed());
         }
         Ok(period)
@@ -128,12 +134,22 @@ mod tests {
 
     #[test]
     fn glob_wildcards_have_same_meaning_as_in_docker() {
-        for (pattern, text) in
-            [("app", "app"), ("a*", "app"), ("*/app", "me/app"), ("a?p:*", "app:1.0"), ("*", "")]
-        {
+        for (pattern, text) in [
+            ("app", "app"),
+            ("a*", "app"),
+            ("*/app", "me/app"),
+            ("a?p:*", "app:1.0"),
+            ("*", ""),
+        ] {
             assert!(glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
-        for (pattern, text) in [("app", "apps"), ("*", "me/app"), ("a?p", "a/p"), ("app", ""), ("", "a")] {
+        for (pattern, text) in [
+            ("app", "apps"),
+            ("*", "me/app"),
+            ("a?p", "a/p"),
+            ("app", ""),
+            ("", "a"),
+        ] {
             assert!(!glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
     }

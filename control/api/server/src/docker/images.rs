@@ -1,5 +1,5 @@
 //! Handlers for this node's images. They work whether or not the node is in a cluster. Other nodes fetch images through
-//! the `Node` service (`node_service.rs`).
+//! the `Node` service ([`mesh_node_service::images`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,8 @@ use axum::response::{IntoResponse, Response};
 use mesh_api::engine::image::{
     HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
 };
-use mesh_core::image::repository;
-use mesh_core::time::Timestamp;
-use mesh_rpc::images::image_name;
-use mesh_rpc::proto::StoredImage;
+use mesh_model::time::Timestamp;
+use mesh_node_service::uploads::chunks;
 use mesh_runtime::images::{Details, Digest, Import, Removal, Removed, Summary};
 use serde_json::Value;
 
@@ -24,7 +22,6 @@ use super::{DockerApi, registries};
 use crate::error::ApiError;
 use crate::http::body::discard_body;
 use crate::http::extract::{Params, Path, repeated};
-use crate::http::transfer::chunks;
 
 /// Returns all images of this node.
 pub async fn all(api: &DockerApi) -> Result<Vec<ImageSummary>, ApiError> {
@@ -40,9 +37,15 @@ pub async fn list_with_sizes(api: &DockerApi) -> Result<(Vec<ImageSummary>, u64)
         layers.entry(*layer).or_insert((*size, 0)).1 += 1;
     }
     let shown = images.into_iter().map(|image| {
-        let shared = image.layers.iter().filter(|(layer, _)| layers.get(layer).is_some_and(|it| it.1 > 1));
+        let shared = image
+            .layers
+            .iter()
+            .filter(|(layer, _)| layers.get(layer).is_some_and(|it| it.1 > 1));
         let shared: u64 = shared.map(|(_, size)| size).sum();
-        ImageSummary { shared_size: i64::try_from(shared).unwrap_or(i64::MAX), ..show(image) }
+        ImageSummary {
+            shared_size: i64::try_from(shared).unwrap_or(i64::MAX),
+            ..show(image)
+        }
     });
     Ok((shown.collect(), layers.values().map(|(size, _)| size).sum()))
 }
@@ -65,25 +68,6 @@ fn show(image: Summary) -> ImageSummary {
         labels: image.labels,
         containers: -1,
         ..ImageSummary::default()
-    }
-}
-
-/// Returns an image as the leader needs it to tell where the image came from.
-pub fn stored(image: Summary) -> StoredImage {
-    // The native store, which lists layers, also records `NAME@ID` for an image that another node has sent.
-    let (id, is_native) = (image.id.to_string(), !image.layers.is_empty());
-    let pulled = image.digests.iter().filter_map(|name| name.split_once('@'));
-    let pulled: Vec<_> = pulled.filter(|(_, digest)| !is_native || *digest != id).collect();
-    let is_own =
-        |tag: &&String| !pulled.is_empty() && pulled.iter().all(|(from, _)| *from != repository(tag));
-    StoredImage {
-        own_tags: image.references.iter().filter(is_own).cloned().collect(),
-        registry_digests: pulled.iter().map(|(_, digest)| (*digest).to_owned()).collect(),
-        unproven_digests: image.unproven.iter().map(|name| image_name(name).to_owned()).collect(),
-        id,
-        size: image.size,
-        tags: image.references,
-        created: image.created,
     }
 }
 
@@ -114,7 +98,11 @@ pub async fn history(
             created: text("created").parse().map_or(0, jiff::Timestamp::as_second),
             created_by: text("created_by"),
             tags: Vec::new(),
-            size: if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
+            size: if step["empty_layer"] == true {
+                0
+            } else {
+                sizes.next().unwrap_or(0)
+            },
             comment: text("comment"),
         }
     });
@@ -127,10 +115,17 @@ pub async fn history(
 }
 
 /// Returns an image as `docker inspect` shows it.
-pub fn describe(Details { summary, mut document }: Details) -> ImageInspect {
+pub fn describe(
+    Details {
+        summary,
+        mut document,
+    }: Details,
+) -> ImageInspect {
     let text = |field: &str| document[field].as_str().unwrap_or_default().to_owned();
     let layers = document["rootfs"]["diff_ids"].as_array().into_iter().flatten();
-    let comment = document["history"].as_array().and_then(|steps| steps.last()?["comment"].as_str());
+    let comment = document["history"]
+        .as_array()
+        .and_then(|steps| steps.last()?["comment"].as_str());
     ImageInspect {
         id: summary.id.to_string(),
         repo_tags: summary.references,
@@ -160,20 +155,41 @@ async fn archive(api: &DockerApi, names: Vec<String>) -> Result<Response, ApiErr
         return Err(ApiError::field("names", "specify at least one image"));
     }
     let body = Body::from_stream(chunks(api.backend.images().save(names).await?));
-    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/x-tar"))], body).into_response())
+    Ok((
+        [(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/x-tar"),
+        )],
+        body,
+    )
+        .into_response())
 }
 
 /// Handles `POST /images/load`.
 pub async fn load(State(api): State<DockerApi>, body: Body) -> Result<JsonResponse<Progress>, ApiError> {
     let images = api.backend.images();
-    let loaded =
-        api.image_uploads.stream_to(body, |archive| async move { images.load(archive).await }).await?;
+    let loaded = api
+        .node
+        .image_uploads
+        .stream_to(body.into_data_stream(), |archive| async move {
+            images.load(archive).await
+        })
+        .await?;
     let lines = loaded.into_iter().flat_map(|image| {
-        let unnamed = image.references.is_empty().then(|| format!("Loaded image ID: {}\n", image.id));
-        let named = image.references.into_iter().map(|reference| format!("Loaded image: {reference}\n"));
+        let unnamed = image
+            .references
+            .is_empty()
+            .then(|| format!("Loaded image ID: {}\n", image.id));
+        let named = image
+            .references
+            .into_iter()
+            .map(|reference| format!("Loaded image: {reference}\n"));
         named.chain(unnamed)
     });
-    Ok(JsonResponse(Progress { stream: lines.collect(), ..Progress::default() }))
+    Ok(JsonResponse(Progress {
+        stream: lines.collect(),
+        ..Progress::default()
+    }))
 }
 
 /// Handles `POST /images/create`, which implements `docker import` and `docker pull`.
@@ -200,11 +216,24 @@ pub async fn create(
         "" => "Imported from -".to_owned(),
         message => message.to_owned(),
     };
-    let import = Import { reference, changes: repeated(&uri, "changes"), message };
+    let import = Import {
+        reference,
+        changes: repeated(&uri, "changes"),
+        message,
+    };
     let images = api.backend.images();
-    let image =
-        api.image_uploads.stream_to(body, |root| async move { images.import(root, import).await }).await?;
-    Ok(JsonResponse(Progress { status: image.id.to_string(), ..Progress::default() }).into_response())
+    let image = api
+        .node
+        .image_uploads
+        .stream_to(body.into_data_stream(), |root| async move {
+            images.import(root, import).await
+        })
+        .await?;
+    Ok(JsonResponse(Progress {
+        status: image.id.to_string(),
+        ..Progress::default()
+    })
+    .into_response())
 }
 
 /// Handles `POST /images/NAME/tag?repo=&tag=`.
@@ -242,17 +271,31 @@ pub async fn prune(
     let is_kept = |image: &Summary| {
         needs.has_image(image) || !wanted.selects(&image.labels, Timestamp::ZERO + created(image))
     };
-    let selected = images.list().await?.into_iter().filter(|image| !is_kept(image)).map(|image| image.id);
+    let selected = images
+        .list()
+        .await?
+        .into_iter()
+        .filter(|image| !is_kept(image))
+        .map(|image| image.id);
     let removed = images.prune(all, selected.collect()).await?;
     let space_reclaimed = removed.reclaimed;
     let images_deleted = Some(removals(removed)).filter(|removals| !removals.is_empty());
-    Ok(JsonResponse(ImagesPruned { images_deleted, space_reclaimed }))
+    Ok(JsonResponse(ImagesPruned {
+        images_deleted,
+        space_reclaimed,
+    }))
 }
 
 fn removals(removed: Removed) -> Vec<ImageRemoval> {
     let show = |removal| match removal {
-        Removal::Untagged(untagged) => ImageRemoval { untagged, ..ImageRemoval::default() },
-        Removal::Deleted(id) => ImageRemoval { deleted: id.to_string(), ..ImageRemoval::default() },
+        Removal::Untagged(untagged) => ImageRemoval {
+            untagged,
+            ..ImageRemoval::default()
+        },
+        Removal::Deleted(id) => ImageRemoval {
+            deleted: id.to_string(),
+            ..ImageRemoval::default()
+        },
     };
     removed.removals.into_iter().map(show).collect()
 }

@@ -12,10 +12,10 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{HOST_NETWORK, Ipam, Network as WireNetwork, NetworkCreate, NetworkCreated};
 use mesh_convert::{network, time_text};
 use mesh_core::command::{Refusal, create_network, remove_network, set_attachable, subnet_warning};
-use mesh_core::id::{NetworkId, NodeId};
-use mesh_core::object::{Network, TaskEndpoint, TaskState};
-use mesh_core::store::{ObjectKind, Store};
-use mesh_core::time::Timestamp;
+use mesh_core::store::Store;
+use mesh_model::id::{NetworkId, NodeId};
+use mesh_model::object::{Network, ObjectKind, TaskEndpoint, TaskState};
+use mesh_model::time::Timestamp;
 use mesh_rpc::clock::now;
 use mesh_runtime::task::TaskNetwork;
 use serde_json::{Value, json};
@@ -41,22 +41,38 @@ pub async fn list(
         Err(ApiError::NoCluster) => {}
         Err(ApiError::NotManager) => {
             let attached = attached_networks(&api).await.into_iter();
-            all.extend(attached.map(|it| (WireNetwork { containers: BTreeMap::new(), ..it }, false)));
+            all.extend(attached.map(|it| {
+                (
+                    WireNetwork {
+                        containers: BTreeMap::new(),
+                        ..it
+                    },
+                    false,
+                )
+            }));
         }
         replicated => {
             let store = replicated?.read().await?;
             let is_unused = |found: &Network| store.network_services(found.id).next().is_none();
-            all.extend(store.networks().map(|found| (network::show(found), is_unused(found))));
+            all.extend(
+                store
+                    .networks()
+                    .map(|found| (network::show(found), is_unused(found))),
+            );
         }
     }
-    let wanted = all.into_iter().filter(|(found, is_unused)| matches(found, &filters, *is_unused));
+    let wanted = all
+        .into_iter()
+        .filter(|(found, is_unused)| matches(found, &filters, *is_unused));
     Ok(JsonResponse(wanted.map(|(found, _)| found).collect()))
 }
 
 /// Converts the body of a create request to an encoded network spec, for the cluster version check in `forward.rs`.
 /// Returns `None` if the body is invalid.
 pub fn encode_spec(body: &[u8], _: &Store) -> Option<Vec<u8>> {
-    Some(mesh_encoding::encode(&network::spec(&mesh_api::decode::decode(body).ok()?).ok()?))
+    Some(mesh_encoding::encode(
+        &network::spec(&mesh_api::decode::decode(body).ok()?).ok()?,
+    ))
 }
 
 /// Returns Docker's predefined networks (`bridge`, `host` and `none`), which represent the network modes of standalone
@@ -64,16 +80,22 @@ pub fn encode_spec(body: &[u8], _: &Store) -> Option<Vec<u8>> {
 fn predefined(api: &DockerApi) -> impl Iterator<Item = WireNetwork> + use<> {
     let is_native = api.backend.engine().is_none();
     let drivers = [("bridge", "bridge"), (HOST_NETWORK, "host"), ("none", "null")];
-    drivers.into_iter().filter(move |_| is_native).map(|(name, driver)| WireNetwork {
-        name: name.to_owned(),
-        id: name.to_owned(),
-        created: time_text(Timestamp::ZERO),
-        scope: "local".to_owned(),
-        driver: driver.to_owned(),
-        enable_ipv4: true,
-        ipam: Ipam { driver: "default".to_owned(), ..Ipam::default() },
-        ..WireNetwork::default()
-    })
+    drivers
+        .into_iter()
+        .filter(move |_| is_native)
+        .map(|(name, driver)| WireNetwork {
+            name: name.to_owned(),
+            id: name.to_owned(),
+            created: time_text(Timestamp::ZERO),
+            scope: "local".to_owned(),
+            driver: driver.to_owned(),
+            enable_ipv4: true,
+            ipam: Ipam {
+                driver: "default".to_owned(),
+                ..Ipam::default()
+            },
+            ..WireNetwork::default()
+        })
 }
 
 fn matches(network: &WireNetwork, filters: &Filters, is_unused: bool) -> bool {
@@ -95,7 +117,9 @@ async fn attached_networks(api: &DockerApi) -> Vec<WireNetwork> {
             let shown = found.entry(endpoint.network);
             let shown = shown.or_insert_with(|| network::show_view(endpoint.network, network));
             let container = container(&task.launch.name, endpoint, network.subnet);
-            shown.containers.insert(task.prepared.container_id.clone(), container);
+            shown
+                .containers
+                .insert(task.prepared.container_id.clone(), container);
         }
     }
     found.into_values().collect()
@@ -104,7 +128,15 @@ async fn attached_networks(api: &DockerApi) -> Vec<WireNetwork> {
 /// Resolves a name or ID to the name of an overlay network. A worker finds only the networks of its own tasks.
 pub async fn name_of(api: &DockerApi, reference: &str) -> Option<String> {
     match api.cluster.manager() {
-        Ok(replicated) => Some(replicated.store().find_network(reference).ok()?.spec.name.to_string()),
+        Ok(replicated) => Some(
+            replicated
+                .store()
+                .find_network(reference)
+                .ok()?
+                .spec
+                .name
+                .to_string(),
+        ),
         Err(_) => Some(
             attached_networks(api)
                 .await
@@ -127,16 +159,27 @@ pub async fn create(
     let replicated = api.cluster.manager()?;
     let spec = network::spec(&wanted)?;
     if spec.name.as_str() == HOST_NETWORK {
-        return Err(Refusal::NameTaken { kind: ObjectKind::Network, name: wanted.name }.into());
+        return Err(Refusal::NameTaken {
+            kind: ObjectKind::Network,
+            name: wanted.name,
+        }
+        .into());
     }
     let id = commit(replicated.as_ref(), |store, entropy| {
         Ok(create_network(store, spec.clone(), now(), entropy)?)
     })
     .await?;
-    let warning = replicated.read().await.ok().and_then(|store| subnet_warning(&store, id));
+    let warning = replicated
+        .read()
+        .await
+        .ok()
+        .and_then(|store| subnet_warning(&store, id));
     let unused = spec.other_options.keys().map(|key| network::no_effect(key));
     let warning = warning.into_iter().chain(unused).collect::<Vec<_>>().join("; ");
-    let created_network = NetworkCreated { id: id.to_string(), warning };
+    let created_network = NetworkCreated {
+        id: id.to_string(),
+        warning,
+    };
     Ok((StatusCode::CREATED, JsonResponse(created_network)))
 }
 
@@ -146,7 +189,10 @@ pub async fn inspect(
     Path(id): Path,
     params: Params,
 ) -> Result<JsonResponse<WireNetwork>, ApiError> {
-    let missing = || ApiError::NotFound { kind: "network", reference: id.clone() };
+    let missing = || ApiError::NotFound {
+        kind: "network",
+        reference: id.clone(),
+    };
     let is_local = |scope: &str| scope == "local" || scope.is_empty() && name_is_free(&api, &id);
     if let Some(found) = predefined(&api).find(|found| found.name == id && is_local(params.text("scope"))) {
         return Ok(JsonResponse(found));
@@ -156,8 +202,10 @@ pub async fn inspect(
     }
     let store = match api.cluster.manager() {
         Err(ApiError::NotManager | ApiError::NoCluster) => {
-            let found =
-                attached_networks(&api).await.into_iter().find(|network| matches_reference(network, &id));
+            let found = attached_networks(&api)
+                .await
+                .into_iter()
+                .find(|network| matches_reference(network, &id));
             return found.map(JsonResponse).ok_or_else(missing);
         }
         replicated => replicated?.read().await?,
@@ -188,14 +236,21 @@ pub async fn inspect(
 
 /// Returns `true` unless an overlay network is called `name`. Always returns `true` on a node that is not a manager.
 fn name_is_free(api: &DockerApi, name: &str) -> bool {
-    !api.cluster.manager().is_ok_and(|replicated| replicated.store().network_by_name(name).is_some())
+    !api.cluster
+        .manager()
+        .is_ok_and(|replicated| replicated.store().network_by_name(name).is_some())
 }
 
 /// Returns the running tasks on `node` that are attached to `network`, keyed by container ID.
 fn containers_in(network: &Network, node: NodeId, store: &Store) -> BTreeMap<String, Value> {
-    let here = store.node_tasks(node).filter(|task| task.status.state == TaskState::Running);
+    let here = store
+        .node_tasks(node)
+        .filter(|task| task.status.state == TaskState::Running);
     here.filter_map(|task| {
-        let attachment = task.endpoints.iter().find(|endpoint| endpoint.network == network.id)?;
+        let attachment = task
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.network == network.id)?;
         let id = task.status.container.as_ref()?.container_id.clone();
         Some((id, container(&task.name(), attachment, network.subnet)))
     })
@@ -226,7 +281,11 @@ pub async fn attachable(
     commit(api.cluster.manager()?.as_ref(), |store, _| {
         Ok((
             (),
-            set_attachable(store.find_network(&id).map_err(Refusal::from)?, params.flag("value"), now())?,
+            set_attachable(
+                store.find_network(&id).map_err(Refusal::from)?,
+                params.flag("value"),
+                now(),
+            )?,
         ))
     })
     .await?;

@@ -3,8 +3,7 @@
 pub mod image_pin;
 mod names;
 pub mod nodes;
+pub mod replica_volumes;
 pub mod secrets_and_configs;
 pub mod services;
-pub mod stack_images;
-pub mod stacks;
 pub mod tasks;

@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
-use mesh_core::image::architecture;
+use mesh_model::image::architecture;
 use serde::Deserialize;
 
 use crate::error::ApiError;
@@ -20,7 +20,9 @@ struct Platform {
 
 /// Fails if the request selects a platform other than the node's, because meshd stores no other.
 pub async fn check(request: Request, next: Next<'_>) -> Result<Response, ApiError> {
-    let Some(other) = other_platform(request.uri()) else { return Ok(next.run(request).await) };
+    let Some(other) = other_platform(request.uri()) else {
+        return Ok(next.run(request).await);
+    };
     discard_body(request.into_body()).await;
     let own = architecture(std::env::consts::ARCH);
     let reason = format!("this node has only images for linux/{own}, not for {other}; remove the option");
@@ -29,7 +31,10 @@ pub async fn check(request: Request, next: Next<'_>) -> Result<Response, ApiErro
 
 fn other_platform(uri: &Uri) -> Option<String> {
     let selected = [repeated(uri, "platform"), repeated(uri, "platforms")].concat();
-    selected.into_iter().map(as_text).find(|platform| !is_own(platform))
+    selected
+        .into_iter()
+        .map(as_text)
+        .find(|platform| !is_own(platform))
 }
 
 /// Converts an OCI platform in JSON, which the newer endpoints take, to `OS/ARCH`. Returns any other text unchanged.

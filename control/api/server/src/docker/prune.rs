@@ -14,18 +14,19 @@ use mesh_api::engine::filter::{FilterError, Filters};
 use mesh_api::engine::network::NetworksPruned;
 use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_core::command::remove_network;
-use mesh_core::label::duration;
-use mesh_core::object::Network;
-use mesh_core::spec::{MountSource, TaskSpec};
 use mesh_core::store::Store;
-use mesh_core::template;
-use mesh_core::time::Timestamp;
+use mesh_model::label::duration;
+use mesh_model::object::Network;
+use mesh_model::spec::{MountSource, TaskSpec};
+use mesh_model::template;
+use mesh_model::time::Timestamp;
+use mesh_node_service::containers::{is_running, show};
 use mesh_rpc::clock::now;
 use mesh_runtime::images::Summary;
 use serde_json::{Value, json};
 
 use super::DockerApi;
-use super::containers::{all, is_running, show};
+use super::containers::all;
 use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
 use crate::error::ApiError;
@@ -45,10 +46,17 @@ impl PruneFilter {
     /// only the first in lexicographic order is checked and used.
     pub fn read(params: &Params, known: &[&str]) -> Result<Self, ApiError> {
         let filters = params.filters(&[&["label", "label!", "until"], known].concat())?;
-        known.iter().try_for_each(|name| filters.check_values(name, &["true", "1", "false", "0"]))?;
+        known
+            .iter()
+            .try_for_each(|name| filters.check_values(name, &["true", "1", "false", "0"]))?;
         let until = filters.get("until").and_then(|times| times.first());
-        let refused = |text: &str| FilterError::Value { name: "until".to_owned(), value: text.to_owned() };
-        let until = until.map(|text| parse_until(text).ok_or_else(|| refused(text))).transpose()?;
+        let refused = |text: &str| FilterError::Value {
+            name: "until".to_owned(),
+            value: text.to_owned(),
+        };
+        let until = until
+            .map(|text| parse_until(text).ok_or_else(|| refused(text)))
+            .transpose()?;
         Ok(Self { filters, until })
     }
 
@@ -88,7 +96,9 @@ pub async fn containers(
         }
     }
     let deleted = Some(deleted).filter(|deleted| !deleted.is_empty());
-    Ok(JsonResponse(json!({"ContainersDeleted": deleted, "SpaceReclaimed": 0})))
+    Ok(JsonResponse(
+        json!({"ContainersDeleted": deleted, "SpaceReclaimed": 0}),
+    ))
 }
 
 /// Handles `POST /build/prune` on a node without a Docker Engine. Such a node has no build cache.
@@ -115,11 +125,18 @@ pub async fn networks(
             continue;
         }
         let removed = commit(replicated.as_ref(), |store, _| {
-            let unneeded = store.network(network.id).filter(|network| !is_needed(network, store));
+            let unneeded = store
+                .network(network.id)
+                .filter(|network| !is_needed(network, store));
             // Skip the network if it is now in use or already removed. The `NotFound` error aborts the removal, and the
             // `match` below ignores that error.
-            let Some(unneeded) = unneeded else { return Err(network_not_found(network)) };
-            Ok(((), remove_network(store, unneeded.id, now()).map_err(|_| network_not_found(network))?))
+            let Some(unneeded) = unneeded else {
+                return Err(network_not_found(network));
+            };
+            Ok((
+                (),
+                remove_network(store, unneeded.id, now()).map_err(|_| network_not_found(network))?,
+            ))
         });
         match removed.await {
             Ok(()) => pruned.networks_deleted.push(network.spec.name.to_string()),
@@ -131,7 +148,10 @@ pub async fn networks(
 }
 
 fn network_not_found(network: &Network) -> ApiError {
-    ApiError::NotFound { kind: "network", reference: network.spec.name.to_string() }
+    ApiError::NotFound {
+        kind: "network",
+        reference: network.spec.name.to_string(),
+    }
 }
 
 fn is_needed(network: &Network, store: &Store) -> bool {
@@ -160,7 +180,10 @@ impl ServiceNeeds {
     pub async fn read(api: &DockerApi) -> Result<Self, ApiError> {
         match api.cluster.manager() {
             Err(ApiError::NoCluster) => Ok(Self::default()),
-            Err(ApiError::NotManager) => Ok(Self { is_unknown: true, ..Self::default() }),
+            Err(ApiError::NotManager) => Ok(Self {
+                is_unknown: true,
+                ..Self::default()
+            }),
             replicated => Ok(Self::of(&replicated?.read().await?)),
         }
     }
@@ -174,9 +197,17 @@ impl ServiceNeeds {
             });
             names.collect::<Vec<_>>()
         };
+        let kept = store
+            .services()
+            .flat_map(|it| &it.kept_volumes)
+            .flat_map(mesh_model::object::KeptVolumes::volumes)
+            .map(|(name, _)| name);
         Self {
-            images: store.needed_task_specs().map(|task| task.container.image.clone()).collect(),
-            volumes: store.needed_task_specs().flat_map(named).collect(),
+            images: store
+                .needed_task_specs()
+                .map(|task| task.container.image.clone())
+                .collect(),
+            volumes: store.needed_task_specs().flat_map(named).chain(kept).collect(),
             is_unknown: false,
         }
     }
@@ -184,7 +215,11 @@ impl ServiceNeeds {
     /// Returns whether a service may use the volume `name`. Template placeholders in a service's volume names match any
     /// text. Always returns `true` on a worker, which does not know the services.
     pub fn has_volume(&self, name: &str) -> bool {
-        self.is_unknown || self.volumes.iter().any(|wanted| template::matches_rendered(wanted, name))
+        self.is_unknown
+            || self
+                .volumes
+                .iter()
+                .any(|wanted| template::matches_rendered(wanted, name))
     }
 
     /// Returns whether a service or its rollback needs `image`.
@@ -201,7 +236,10 @@ mod tests {
 
     #[test]
     fn until_filter_accepts_docker_time_formats() {
-        assert_eq!(parse_until("1700000000"), Some(Timestamp(1_700_000_000_000_000_000)));
+        assert_eq!(
+            parse_until("1700000000"),
+            Some(Timestamp(1_700_000_000_000_000_000))
+        );
         assert_eq!(parse_until("2023-11-14T22:13:20Z"), parse_until("1700000000"));
         let then = parse_until("24h").unwrap();
         let ago = now().since(then);

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::image::{Progress, ProgressDetail};
-use mesh_core::image::normalize;
+use mesh_model::image::normalize;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::{self, HEADER, Login, PullStep};
 use mesh_runtime::images::source::LOOKUP_TIMEOUT;
@@ -39,7 +39,9 @@ const LOGIN_MAX: usize = 64 << 10;
 /// Returns the registry credentials in the `X-Registry-Auth` header, if any. Fails if the header is malformed or too
 /// long.
 pub fn login(headers: &HeaderMap) -> Result<Option<Login>, ApiError> {
-    let Some(value) = headers.get(HEADER) else { return Ok(None) };
+    let Some(value) = headers.get(HEADER) else {
+        return Ok(None);
+    };
     parse_login(value.to_str().unwrap_or("?"))
 }
 
@@ -52,7 +54,9 @@ pub fn parse_login(text: &str) -> Result<Option<Login>, ApiError> {
 /// Handles `POST /auth`.
 pub async fn check_login(Json(login): Json<Login>) -> Result<JsonResponse<Value>, ApiError> {
     registries::check_login(login).await?;
-    Ok(JsonResponse(json!({"IdentityToken": "", "Status": "Login Succeeded"})))
+    Ok(JsonResponse(
+        json!({"IdentityToken": "", "Status": "Login Succeeded"}),
+    ))
 }
 
 /// Handles `GET /distribution/NAME/json`, which resolves an image name to a digest. If a manager has the image,
@@ -63,7 +67,10 @@ pub async fn look_up(
     headers: HeaderMap,
 ) -> Result<JsonResponse<Value>, ApiError> {
     let Ok(wanted) = normalize(&reference) else {
-        return Err(ApiError::NotFound { kind: "image", reference });
+        return Err(ApiError::NotFound {
+            kind: "image",
+            reference,
+        });
     };
     if is_built_in(&wanted) || image_pin::is_on_manager(&api, &wanted).await {
         let descriptor =
@@ -74,8 +81,12 @@ pub async fn look_up(
     let digest = registries::look_up(&wanted, login.clone(), LOOKUP_TIMEOUT).await?;
     let platforms = registries::platforms(&wanted, digest, login, LOOKUP_TIMEOUT).await?;
     let descriptor = json!({"MediaType": INDEX_MEDIA_TYPE, "Digest": digest.to_string(), "Size": 0});
-    let platforms = platforms.iter().map(|(os, arch)| json!({"os": os, "architecture": arch}));
-    Ok(JsonResponse(json!({"Descriptor": descriptor, "Platforms": platforms.collect::<Vec<_>>()})))
+    let platforms = platforms
+        .iter()
+        .map(|(os, arch)| json!({"os": os, "architecture": arch}));
+    Ok(JsonResponse(
+        json!({"Descriptor": descriptor, "Platforms": platforms.collect::<Vec<_>>()}),
+    ))
 }
 
 /// Handles `POST /images/create?fromImage=`. Pulls an image and streams the progress. The pull is cancelled if the
@@ -93,21 +104,35 @@ pub async fn pull(api: &DockerApi, params: &Params, headers: &HeaderMap) -> Resu
     let images = api.backend.images();
     let up_to_date = format!("Status: Image is up to date for {reference}");
     let pulling = Box::pin(async move { images.pull(&reference, login, steps).await });
-    let mut pull = Pull { steps: received_steps, pulling: Some(pulling), failure: None };
+    let mut pull = Pull {
+        steps: received_steps,
+        pulling: Some(pulling),
+        failure: None,
+    };
     // Wait for the first progress update before responding, so that an early failure of the pull can be returned as an
     // HTTP error status.
     let first = match pull.next().await {
         Some(step) => step?,
-        None => PullStep { status: up_to_date, ..PullStep::default() },
+        None => PullStep {
+            status: up_to_date,
+            ..PullStep::default()
+        },
     };
     let rest = stream::unfold(pull, async |mut pull| pull.next().await.map(|step| (step, pull)));
     let lines = stream::once(std::future::ready(Ok(first))).chain(rest).map(line);
-    Ok(([(CONTENT_TYPE, "application/json")], until_closed(&api.closing, lines)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/json")],
+        until_closed(&api.closing, lines),
+    )
+        .into_response())
 }
 
 /// Fails unless `platform` is empty or is this node's platform.
 fn check_platform(platform: &str) -> Result<(), ApiError> {
-    let own = format!("linux/{}", mesh_core::image::architecture(std::env::consts::ARCH));
+    let own = format!(
+        "linux/{}",
+        mesh_model::image::architecture(std::env::consts::ARCH)
+    );
     if platform.is_empty() || platform.trim_end_matches("/v8") == own {
         return Ok(());
     }
@@ -144,7 +169,12 @@ impl Pull {
 /// Encodes a progress step or error as a JSON line for Docker clients.
 fn line(step: Result<PullStep, RuntimeError>) -> io::Result<Bytes> {
     let progress = match step {
-        Ok(PullStep { id, status, current, total }) => Progress {
+        Ok(PullStep {
+            id,
+            status,
+            current,
+            total,
+        }) => Progress {
             progress_detail: (!id.is_empty()).then_some(ProgressDetail { current, total }),
             id,
             status,
@@ -152,7 +182,10 @@ fn line(step: Result<PullStep, RuntimeError>) -> io::Result<Bytes> {
         },
         Err(error) => Progress {
             error: error.to_string(),
-            error_detail: Some(ErrorResponse { message: error.to_string(), code: None }),
+            error_detail: Some(ErrorResponse {
+                message: error.to_string(),
+                code: None,
+            }),
             ..Progress::default()
         },
     };

@@ -9,10 +9,10 @@ use mesh_api::engine::system::{
 };
 use mesh_api::{API_VERSION, MIN_API_VERSION};
 use mesh_convert::{cluster, time_text};
-use mesh_core::image::architecture;
-use mesh_core::object::NodeDescription;
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
+use mesh_model::image::architecture;
+use mesh_model::object::NodeDescription;
+use mesh_model::spec::Role;
 use mesh_runtime::task::{ExistingTask, RunState};
 use mesh_runtime::volume::LOCAL;
 use serde_json::Value;
@@ -36,7 +36,10 @@ pub async fn ping(State(api): State<DockerApi>) -> Response {
         (LocalState::Error { .. }, _) => "error",
     };
     let headers = [
-        (header::CACHE_CONTROL.as_str(), "no-cache, no-store, must-revalidate"),
+        (
+            header::CACHE_CONTROL.as_str(),
+            "no-cache, no-store, must-revalidate",
+        ),
         (header::PRAGMA.as_str(), "no-cache"),
         (header::CONTENT_TYPE.as_str(), "text/plain; charset=utf-8"),
         ("swarm", swarm),
@@ -74,10 +77,15 @@ pub async fn version() -> Json<VersionResponse> {
     let engine = Component {
         name: "Engine".to_owned(),
         version: VERSION.to_owned(),
-        details: details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+        details: details
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect(),
     };
     Json(VersionResponse {
-        platform: PlatformName { name: "meshd".to_owned() },
+        platform: PlatformName {
+            name: "meshd".to_owned(),
+        },
         components: vec![engine],
         version: VERSION.to_owned(),
         api_version: API_VERSION.to_owned(),
@@ -98,7 +106,10 @@ pub async fn info(State(api): State<DockerApi>) -> Json<SystemInfo> {
     let store = replicated.as_ref().map(|replicated| replicated.store());
     let alarm = replicated.and_then(|replicated| replicated.alarm());
     let warnings = warnings(alarm, store.as_ref());
-    let mut info = SystemInfo { warnings, ..describe(&node, &api.backend.description(), store.as_ref()) };
+    let mut info = SystemInfo {
+        warnings,
+        ..describe(&node, &api.backend.description(), store.as_ref())
+    };
     info.dataplane = api.backend.map_usage();
     match api.backend.engine() {
         Some(engine) => add_engine_info(&mut info, &engine.inspect("/info").await.unwrap_or_default()),
@@ -115,7 +126,12 @@ async fn add_native_info(info: &mut SystemInfo, api: &DockerApi) {
     info.containers = tasks.len() as u64;
     info.containers_running = tasks.iter().filter(runs).count() as u64;
     info.containers_stopped = info.containers - info.containers_running;
-    info.images = api.backend.images().list().await.map_or(0, |images| images.len() as u64);
+    info.images = api
+        .backend
+        .images()
+        .list()
+        .await
+        .map_or(0, |images| images.len() as u64);
     "overlayfs".clone_into(&mut info.driver);
     info.docker_root_dir = api.backend.data_dir().display().to_string();
     info.plugins.volume = vec![LOCAL.to_owned()];
@@ -127,7 +143,11 @@ async fn add_native_info(info: &mut SystemInfo, api: &DockerApi) {
 fn add_engine_info(info: &mut SystemInfo, engine_info: &Value) {
     let count = |field: &str| engine_info[field].as_u64().unwrap_or(0);
     let names = |kind: &str| {
-        let names = engine_info["Plugins"][kind].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let names = engine_info["Plugins"][kind]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         names.map(str::to_owned).collect()
     };
     info.containers = count("Containers");
@@ -135,9 +155,15 @@ fn add_engine_info(info: &mut SystemInfo, engine_info: &Value) {
     info.containers_paused = count("ContainersPaused");
     info.containers_stopped = count("ContainersStopped");
     info.images = count("Images");
-    engine_info["Driver"].as_str().unwrap_or_default().clone_into(&mut info.driver);
+    engine_info["Driver"]
+        .as_str()
+        .unwrap_or_default()
+        .clone_into(&mut info.driver);
     info.driver_status = serde_json::from_value(engine_info["DriverStatus"].clone()).unwrap_or_default();
-    engine_info["DockerRootDir"].as_str().unwrap_or_default().clone_into(&mut info.docker_root_dir);
+    engine_info["DockerRootDir"]
+        .as_str()
+        .unwrap_or_default()
+        .clone_into(&mut info.docker_root_dir);
     (info.plugins.volume, info.plugins.log) = (names("Volume"), names("Log"));
 }
 
@@ -149,7 +175,11 @@ fn warnings(alarm: Option<String>, store: Option<&Store>) -> Vec<String> {
          high risk to lose control over the cluster."
             .to_owned()
     });
-    alarm.into_iter().chain(two).map(|message| format!("WARNING: {message}")).collect()
+    alarm
+        .into_iter()
+        .chain(two)
+        .map(|message| format!("WARNING: {message}"))
+        .collect()
 }
 
 fn managers(store: &Store) -> u64 {
@@ -160,7 +190,10 @@ fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>)
     let runtime = described.engine.runtime.as_deref().unwrap_or("native");
     SystemInfo {
         id: node.node.map(|id| id.to_string()).unwrap_or_default(),
-        plugins: Plugins { network: vec!["overlay".to_owned()], ..Plugins::default() },
+        plugins: Plugins {
+            network: vec!["overlay".to_owned()],
+            ..Plugins::default()
+        },
         memory_limit: true,
         cpu_cfs_period: true,
         cpu_cfs_quota: true,
@@ -176,7 +209,12 @@ fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>)
         ncpu: described.resources.nano_cpus / 1_000_000_000,
         mem_total: described.resources.memory_bytes,
         name: described.hostname.clone(),
-        labels: described.engine.labels().iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        labels: described
+            .engine
+            .labels()
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect(),
         server_version: VERSION.to_owned(),
         runtimes: [(runtime.to_owned(), serde_json::json!({}))].into(),
         default_runtime: runtime.to_owned(),
@@ -205,18 +243,29 @@ fn describe_swarm(node: &NodeInfo, store: Option<&Store>) -> SwarmInfo {
         remote_managers: (!remote.is_empty()).then_some(remote),
         nodes: store.map_or(0, |store| store.nodes().count() as u64),
         managers: store.map_or(0, managers),
-        cluster: store.and_then(Store::cluster).map(|found| cluster::show(found, None)),
+        cluster: store
+            .and_then(Store::cluster)
+            .map(|found| cluster::show(found, None)),
     }
 }
 
 fn remote_managers(node: &NodeInfo, store: Option<&Store>) -> Vec<RemoteManager> {
     let id_of = |addr: &std::net::SocketAddr| {
-        let holds = |node: &&std::sync::Arc<mesh_core::object::Node>| {
+        let holds = |node: &&std::sync::Arc<mesh_model::object::Node>| {
             node.manager.as_ref().is_some_and(|manager| manager.addr == *addr)
         };
-        store.and_then(|store| store.nodes().find(holds)).map(|node| node.id.to_string()).unwrap_or_default()
+        store
+            .and_then(|store| store.nodes().find(holds))
+            .map(|node| node.id.to_string())
+            .unwrap_or_default()
     };
-    node.managers.iter().map(|addr| RemoteManager { node_id: id_of(addr), addr: addr.to_string() }).collect()
+    node.managers
+        .iter()
+        .map(|addr| RemoteManager {
+            node_id: id_of(addr),
+            addr: addr.to_string(),
+        })
+        .collect()
 }
 
 fn kernel() -> String {
@@ -225,7 +274,11 @@ fn kernel() -> String {
 }
 
 fn cgroup_version() -> &'static str {
-    if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }
+    if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+        "2"
+    } else {
+        "1"
+    }
 }
 
 /// Returns a value from os-release(5), or an empty string if it is missing.

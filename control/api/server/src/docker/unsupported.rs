@@ -23,7 +23,9 @@ pub async fn needs_engine() -> ApiError {
 }
 
 pub async fn plugin() -> ApiError {
-    ApiError::NoEngine { reason: "plugins need a Docker Engine, which this node does not use" }
+    ApiError::NoEngine {
+        reason: "plugins need a Docker Engine, which this node does not use",
+    }
 }
 
 pub async fn build() -> ApiError {
@@ -40,9 +42,14 @@ pub async fn commit() -> ApiError {
 
 pub async fn connect() -> ApiError {
     let what = "changing the networks of an existing container (use `docker run --network NAME` instead)";
-    ApiError::NotImplemented { what: what.to_owned() }
+    ApiError::NotImplemented {
+        what: what.to_owned(),
+    }
 }
 
 pub async fn unknown(method: Method, uri: Uri) -> ApiError {
-    ApiError::NoEndpoint { method: method.to_string(), path: uri.path().to_owned() }
+    ApiError::NoEndpoint {
+        method: method.to_string(),
+        path: uri.path().to_owned(),
+    }
 }

@@ -1,7 +1,6 @@
 //! Handlers that list, create, inspect, delete and prune this node's volumes.
 
 pub mod cluster;
-pub mod node;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
@@ -28,8 +27,15 @@ pub async fn list(
 ) -> Result<JsonResponse<VolumeList>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let all = api.backend.volumes().list().await?;
-    let volumes = all.iter().filter(|volume| matches(volume, &filters)).map(show).collect();
-    Ok(JsonResponse(VolumeList { volumes, warnings: None }))
+    let volumes = all
+        .iter()
+        .filter(|volume| matches(volume, &filters))
+        .map(show)
+        .collect();
+    Ok(JsonResponse(VolumeList {
+        volumes,
+        warnings: None,
+    }))
 }
 
 fn matches(volume: &Volume, filters: &Filters) -> bool {
@@ -68,13 +74,16 @@ pub async fn create(
             "volume driver {:?} not found: this node supports only the \"local\" driver",
             wanted.driver
         );
-        return Err(ApiError::Refused { status: StatusCode::NOT_FOUND, message });
+        return Err(ApiError::Refused {
+            status: StatusCode::NOT_FOUND,
+            message,
+        });
     }
     let mut spec = VolumeSpec {
         name: wanted.name,
         driver: wanted.driver,
         driver_options: wanted.driver_opts,
-        labels: labels::<mesh_core::label::VolumeValues>("Labels", &wanted.labels)?.to_map(),
+        labels: labels::<mesh_model::label::VolumeValues>("Labels", &wanted.labels)?.to_map(),
     };
     if spec.name.is_empty() {
         spec.name = mesh_runtime::volume::random_name()?;
@@ -92,7 +101,9 @@ pub async fn inspect(
 ) -> Result<JsonResponse<WireVolume>, ApiError> {
     let all = api.backend.volumes().list().await?;
     let found = all.iter().find(|volume| volume.spec.name == name).map(show);
-    found.map(JsonResponse).ok_or_else(|| RuntimeError::NoSuchVolume { name }.into())
+    found
+        .map(JsonResponse)
+        .ok_or_else(|| RuntimeError::NoSuchVolume { name }.into())
 }
 
 /// Handles `DELETE /volumes/NAME`.
@@ -127,7 +138,7 @@ pub async fn prune(
         // unfinished, because it may be the only complete copy.
         let is_needed = match volume.spec.labels.get(STALE_LABEL) {
             Some(state) => state != "stale",
-            None => !anonymous && needs.has_volume(&volume.spec.name),
+            None => (!anonymous || volume.is_kept()) && needs.has_volume(&volume.spec.name),
         };
         let is_used = !volume.users.is_empty() || is_needed;
         // Keep a volume whose labels were lost, because the filters cannot be applied to it.

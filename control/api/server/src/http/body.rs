@@ -9,11 +9,11 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
-use tokio::time::{Instant, timeout, timeout_at};
+use mesh_shares::Owner;
+use mesh_shares::{Permit, Shares};
+use tokio::time::timeout;
 
 use super::next::Next;
-use super::owner::Owner;
-use super::shares::{Permit, Shares};
 use crate::error::ApiError;
 
 /// Maximum size of a buffered request body, in bytes.
@@ -33,10 +33,6 @@ const LARGE_BODIES_MAX: usize = 8;
 /// Timeout for each of the three stages of reading a request body. The server first reads up to `LARGE_BODY_THRESHOLD`
 /// bytes. For a larger body, it then waits for a semaphore permit, and finally reads the rest.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Maximum number of bytes that the server reads and discards from the body of a rejected request. If the body were
-/// left unread, the client might not receive the response.
-const DISCARD_MAX: usize = 256 << 20;
 
 /// The semaphore that limits concurrent large request bodies.
 pub struct LargeBodies(Shares);
@@ -66,12 +62,23 @@ async fn read(
 ) -> Result<(Bytes, Option<Permit>), ApiError> {
     let slow = |_| ApiError::SlowBody { limit: READ_TIMEOUT };
     let mut text = Vec::new();
-    if !timeout(READ_TIMEOUT, fill(&mut body, &mut text, LARGE_BODY_THRESHOLD)).await.map_err(slow)?? {
+    if !timeout(READ_TIMEOUT, fill(&mut body, &mut text, LARGE_BODY_THRESHOLD))
+        .await
+        .map_err(slow)??
+    {
         return Ok((text.into(), None));
     }
-    let permit = timeout(READ_TIMEOUT, permits.take(owner)).await.ok().or_else(|| permits.try_take(owner));
-    let permit = permit.ok_or(ApiError::Busy { limit: LARGE_BODIES_MAX })?;
-    if timeout(READ_TIMEOUT, fill(&mut body, &mut text, limit)).await.map_err(slow)?? {
+    let permit = timeout(READ_TIMEOUT, permits.take(owner))
+        .await
+        .ok()
+        .or_else(|| permits.try_take(owner));
+    let permit = permit.ok_or(ApiError::Busy {
+        limit: LARGE_BODIES_MAX,
+    })?;
+    if timeout(READ_TIMEOUT, fill(&mut body, &mut text, limit))
+        .await
+        .map_err(slow)??
+    {
         drop((text, permit));
         discard_body(body).await;
         return Err(ApiError::TooLarge { limit });
@@ -109,8 +116,12 @@ pub async fn read_more(body: &mut Body, bytes: &mut Vec<u8>) -> Result<bool, Api
 /// first.
 async fn fill(body: &mut Body, text: &mut Vec<u8>, limit: usize) -> Result<bool, ApiError> {
     while text.len() <= limit {
-        let Some(frame) = body.frame().await else { return Ok(false) };
-        let frame = frame.map_err(|error| ApiError::BrokenBody { reason: mesh_rpc::error::chain(&error) })?;
+        let Some(frame) = body.frame().await else {
+            return Ok(false);
+        };
+        let frame = frame.map_err(|error| ApiError::BrokenBody {
+            reason: mesh_rpc::error::chain(&error),
+        })?;
         if let Ok(data) = frame.into_data() {
             text.extend_from_slice(&data);
         }
@@ -118,15 +129,9 @@ async fn fill(body: &mut Body, text: &mut Vec<u8>, limit: usize) -> Result<bool,
     Ok(true)
 }
 
-/// Reads and discards the rest of a body, up to a size and time limit. If the body were left unread, the client might
-/// not receive the response.
-pub async fn discard_body(mut body: Body) {
-    let (deadline, mut dropped) = (Instant::now() + READ_TIMEOUT, 0);
-    while dropped < DISCARD_MAX
-        && let Ok(Some(Ok(frame))) = timeout_at(deadline, body.frame()).await
-    {
-        dropped += frame.data_ref().map_or(0, Bytes::len);
-    }
+/// Reads and discards the rest of the body of a rejected request, so that the client receives the response.
+pub async fn discard_body(body: Body) {
+    mesh_node_service::uploads::discard(body.into_data_stream()).await;
 }
 
 #[cfg(test)]
@@ -145,8 +150,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrency_limit_applies_only_to_large_bodies() {
-        let (permits, ann, bob) = (LargeBodies::default().0, Owner::new("user ann"), Owner::new("user bob"));
-        let large = |owner| read(Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]), BODY_MAX, &permits, owner);
+        let (permits, ann, bob) = (
+            LargeBodies::default().0,
+            Owner::new("user ann"),
+            Owner::new("user bob"),
+        );
+        let large = |owner| {
+            read(
+                Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]),
+                BODY_MAX,
+                &permits,
+                owner,
+            )
+        };
         let mut held = Vec::new();
         for _ in 0..LARGE_BODIES_MAX * 3 / 4 {
             held.push(large(&ann).await.unwrap());
@@ -163,9 +179,19 @@ mod tests {
         let (permits, owner) = (Shares::new(1), Owner::default());
         for size in [1, LARGE_BODY_THRESHOLD + 1] {
             let first_chunk = stream::iter([Ok::<_, Infallible>(Bytes::from(vec![b'x'; size]))]);
-            let (body, started) = (Body::from_stream(first_chunk.chain(stream::pending())), Instant::now());
-            assert!(matches!(read(body, BODY_MAX, &permits, &owner).await, Err(ApiError::SlowBody { .. })));
-            assert!(started.elapsed() <= READ_TIMEOUT + Duration::from_secs(1), "{:?}", started.elapsed());
+            let (body, started) = (
+                Body::from_stream(first_chunk.chain(stream::pending())),
+                Instant::now(),
+            );
+            assert!(matches!(
+                read(body, BODY_MAX, &permits, &owner).await,
+                Err(ApiError::SlowBody { .. })
+            ));
+            assert!(
+                started.elapsed() <= READ_TIMEOUT + Duration::from_secs(1),
+                "{:?}",
+                started.elapsed()
+            );
         }
         assert!(permits.try_take(&owner).is_some());
     }
@@ -195,7 +221,10 @@ mod tests {
             let head =
                 format!("POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {size}\r\n\r\n");
             client.write_all(head.as_bytes()).await.unwrap();
-            client.write_all(&vec![b'x'; size]).await.expect("the server should read the whole body");
+            client
+                .write_all(&vec![b'x'; size])
+                .await
+                .expect("the server should read the whole body");
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
             let status = if size > 2 << 20 { "413" } else { "403" };

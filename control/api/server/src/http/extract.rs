@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{Extensions, Uri};
-use mesh_api::decode::decode;
+use mesh_api::decode::{VALUES_MAX, decode_up_to};
 use mesh_api::engine::filter::Filters;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use mesh_rpc::error::chain;
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
@@ -17,17 +17,19 @@ use serde::de::DeserializeOwned;
 use super::body::STACK_BODY_MAX;
 use crate::error::ApiError;
 
-/// A JSON request body. The router has already applied the route's size limit.
-pub struct Json<T>(pub T);
+/// A JSON request body with at most `VALUES` values. The router has already applied the route's size limit.
+pub struct Json<T, const VALUES: usize = VALUES_MAX>(pub T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
+impl<T: DeserializeOwned, S: Send + Sync, const VALUES: usize> FromRequest<S> for Json<T, VALUES> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
         let bytes = axum::body::to_bytes(request.into_body(), STACK_BODY_MAX)
             .await
-            .map_err(|error| ApiError::BrokenBody { reason: chain(&error) })?;
-        Ok(Self(decode(&bytes)?))
+            .map_err(|error| ApiError::BrokenBody {
+                reason: chain(&error),
+            })?;
+        Ok(Self(decode_up_to(&bytes, VALUES)?))
     }
 }
 
@@ -44,7 +46,9 @@ impl RawPath {
     /// Returns the decoded path parameter of a request. Fails if it is not UTF-8.
     pub fn decode(extensions: &Extensions) -> Result<String, ApiError> {
         let decoded = percent_decode_str(Self::of(extensions)).decode_utf8();
-        Ok(decoded.map_err(|error| ApiError::field("the path", error.to_string()))?.into_owned())
+        Ok(decoded
+            .map_err(|error| ApiError::field("the path", error.to_string()))?
+            .into_owned())
     }
 }
 
@@ -78,7 +82,10 @@ impl<S: Send + Sync> FromRequestParts<S> for IsDeployer {
 /// Returns all values of a query parameter that can be repeated.
 pub fn repeated(uri: &Uri, name: &str) -> Vec<String> {
     let all: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(all)| all).unwrap_or_default();
-    all.into_iter().filter(|(key, _)| key == name).map(|(_, value)| value).collect()
+    all.into_iter()
+        .filter(|(key, _)| key == name)
+        .map(|(_, value)| value)
+        .collect()
 }
 
 /// The query parameters of a request.
@@ -95,7 +102,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 impl Params {
     /// Parses the query parameters of `uri`. An invalid query yields no parameters.
     pub fn of(uri: &Uri) -> Self {
-        Self(Query::try_from_uri(uri).map(|Query(params)| params).unwrap_or_default())
+        Self(
+            Query::try_from_uri(uri)
+                .map(|Query(params)| params)
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns a parameter, or an empty string if it is absent.
@@ -105,16 +116,20 @@ impl Params {
 
     /// Returns a boolean parameter. As in Docker, it is true unless it is absent, empty, `0`, `no`, `false` or `none`.
     pub fn flag(&self, name: &str) -> bool {
-        !matches!(self.text(name).trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
+        !matches!(
+            self.text(name).trim().to_ascii_lowercase().as_str(),
+            "" | "0" | "no" | "false" | "none"
+        )
     }
 
     /// Returns an unsigned integer parameter, or `None` if it is absent. Fails if it is malformed.
     pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         match self.text(name) {
             "" => Ok(None),
-            text => {
-                text.parse().map(Some).map_err(|_| ApiError::field(name, format!("{text:?} is not a number")))
-            }
+            text => text
+                .parse()
+                .map(Some)
+                .map_err(|_| ApiError::field(name, format!("{text:?} is not a number"))),
         }
     }
 
@@ -137,7 +152,10 @@ impl Params {
         match number.parse() {
             _ if text.is_empty() => Ok(None),
             Ok(number) => Ok(Some(unit(number))),
-            Err(_) => Err(ApiError::field(name, format!("{text:?} is not a duration such as 2s or 500ms"))),
+            Err(_) => Err(ApiError::field(
+                name,
+                format!("{text:?} is not a duration such as 2s or 500ms"),
+            )),
         }
     }
 
@@ -159,7 +177,9 @@ impl Params {
         let seconds: u64 = whole.parse().map_err(|_| refused())?;
         // Pad or truncate the fraction to nine digits to get nanoseconds.
         let nanos: u64 = format!("{part:0<9.9}").parse().map_err(|_| refused())?;
-        let time = seconds.checked_mul(1_000_000_000).and_then(|time| time.checked_add(nanos));
+        let time = seconds
+            .checked_mul(1_000_000_000)
+            .and_then(|time| time.checked_add(nanos));
         time.map(|time| Some(Timestamp(time))).ok_or_else(refused)
     }
 
@@ -167,7 +187,10 @@ impl Params {
     /// number. `kind` names the object type in the error.
     pub fn version(&self, kind: &'static str) -> Result<u64, ApiError> {
         let text = self.text("version");
-        text.parse().map_err(|_| ApiError::NoVersion { kind, text: text.chars().take(64).collect() })
+        text.parse().map_err(|_| ApiError::NoVersion {
+            kind,
+            text: text.chars().take(64).collect(),
+        })
     }
 
     /// Parses the `filters` parameter. Fails if it is malformed or uses a filter that is not in `known`.

@@ -3,10 +3,9 @@
 use std::io;
 use std::os::fd::AsRawFd;
 
+use mesh_shares::Owner;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-
-use super::owner::Owner;
 
 /// The user ID of a Unix socket's client. The server adds it to the extensions of each request.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +55,10 @@ impl Listener for TcpListener {
     const CONNECTIONS_PER_OWNER: usize = 4;
 
     fn owner(stream: &TcpStream) -> Owner {
-        stream.peer_addr().map(|addr| Owner::new(format_args!("client {}", addr.ip()))).unwrap_or_default()
+        stream
+            .peer_addr()
+            .map(|addr| Owner::client(addr.ip()))
+            .unwrap_or_default()
     }
 
     async fn accept(&self) -> io::Result<TcpStream> {

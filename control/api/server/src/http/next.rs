@@ -17,7 +17,9 @@ impl<'a> Next<'a> {
     where
         F: Future<Output: IntoResponse + 'a> + Send + 'a,
     {
-        Self(Box::new(|request| serve(request).map(IntoResponse::into_response).boxed()))
+        Self(Box::new(|request| {
+            serve(request).map(IntoResponse::into_response).boxed()
+        }))
     }
 
     /// Passes `request` to the remaining stages.

@@ -41,7 +41,10 @@ pub async fn list_with<T>(
             text.push(b',');
         }
         let written = write(&mut text, item);
-        written.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })?;
+        written.map_err(|error| ApiError::Cluster {
+            message: error.to_string(),
+            retry: false,
+        })?;
         if text.len() >= next_yield {
             next_yield = text.len() + YIELD_BYTES;
             tokio::task::yield_now().await;
@@ -67,7 +70,11 @@ pub fn until_closed(
 
 /// Returns an HTTP response for `body`, which must already be encoded as JSON.
 pub fn json(body: impl Into<Body>) -> Response {
-    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body.into()).into_response()
+    (
+        [(CONTENT_TYPE, HeaderValue::from_static("application/json"))],
+        body.into(),
+    )
+        .into_response()
 }
 
 /// Serializes a value as one line of JSON.
@@ -109,7 +116,9 @@ mod tests {
         for items in [vec![], vec!["a\"b"], vec!["a", "b", "c"]] {
             let response = list(items.iter()).await.unwrap();
             assert_eq!(response.headers()[CONTENT_TYPE], "application/json");
-            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX)
+                .await
+                .unwrap();
             assert_eq!(body, serde_json::to_vec(&items).unwrap());
         }
     }
@@ -117,7 +126,9 @@ mod tests {
     #[tokio::test]
     async fn other_tokio_tasks_can_run_while_long_list_is_serialized() {
         let other = tokio::spawn(async {});
-        list(std::iter::repeat_n("x".repeat(YIELD_BYTES), 10)).await.unwrap();
+        list(std::iter::repeat_n("x".repeat(YIELD_BYTES), 10))
+            .await
+            .unwrap();
         assert!(other.is_finished());
     }
 }

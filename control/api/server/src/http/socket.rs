@@ -34,12 +34,20 @@ pub enum SocketError {
 /// The socket is bound under a temporary name and renamed after its mode is set, so `path` never has looser
 /// permissions.
 pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
-    let system = |source| SocketError::System { path: path.to_owned(), source };
+    let system = |source| SocketError::System {
+        path: path.to_owned(),
+        source,
+    };
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(system)?;
     }
     check_free(path).await?;
-    bind_and_rename(&path.with_added_extension(std::process::id().to_string()), path, MODE).map_err(system)
+    bind_and_rename(
+        &path.with_added_extension(std::process::id().to_string()),
+        path,
+        MODE,
+    )
+    .map_err(system)
 }
 
 /// Binds the discovery socket, `meshd.sock` in [`DISCOVERY_DIR`]. Replaces any file or directory at that path.
@@ -52,7 +60,10 @@ pub async fn bind(path: &Path) -> Result<UnixListener, SocketError> {
 pub fn bind_discovery(run_dir: &Path) -> Result<UnixListener, SocketError> {
     let dir = run_dir.join(DISCOVERY_DIR);
     let path = dir.join("meshd.sock");
-    let system = |source| SocketError::System { path: path.clone(), source };
+    let system = |source| SocketError::System {
+        path: path.clone(),
+        source,
+    };
     fs::create_dir_all(&dir).map_err(system)?;
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).map_err(system)?;
     if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
@@ -72,9 +83,13 @@ fn bind_and_rename(temporary: &Path, path: &Path, mode: u32) -> io::Result<UnixL
 async fn check_free(path: &Path) -> Result<(), SocketError> {
     use std::os::unix::fs::FileTypeExt;
     match fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => Err(SocketError::NotASocket { path: path.to_owned() }),
+        Ok(found) if !found.file_type().is_socket() => Err(SocketError::NotASocket {
+            path: path.to_owned(),
+        }),
         Ok(_) => match UnixStream::connect(path).await {
-            Ok(_) => Err(SocketError::InUse { path: path.to_owned() }),
+            Ok(_) => Err(SocketError::InUse {
+                path: path.to_owned(),
+            }),
             Err(_) => Ok(()),
         },
         Err(_) => Ok(()),
@@ -94,8 +109,10 @@ mod tests {
 
     #[tokio::test]
     async fn discovery_socket_replaces_existing_file_or_directory() {
-        let plants: [fn(&Path) -> io::Result<()>; 2] =
-            [|path| fs::write(path, ""), |path| fs::create_dir_all(path.join("child"))];
+        let plants: [fn(&Path) -> io::Result<()>; 2] = [
+            |path| fs::write(path, ""),
+            |path| fs::create_dir_all(path.join("child")),
+        ];
         for plant in plants {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("discovery/meshd.sock");

@@ -56,13 +56,15 @@ pub enum VersionError {
 /// Fails if `version` is malformed or outside the supported range.
 pub fn check_version(version: &str) -> Result<(), VersionError> {
     match version_number(version) {
-        None => Err(VersionError::Malformed { version: version.to_owned() }),
-        number if number < version_number(MIN_API_VERSION) => {
-            Err(VersionError::TooOld { version: version.to_owned() })
-        }
-        number if number > version_number(API_VERSION) => {
-            Err(VersionError::TooNew { version: version.to_owned() })
-        }
+        None => Err(VersionError::Malformed {
+            version: version.to_owned(),
+        }),
+        number if number < version_number(MIN_API_VERSION) => Err(VersionError::TooOld {
+            version: version.to_owned(),
+        }),
+        number if number > version_number(API_VERSION) => Err(VersionError::TooNew {
+            version: version.to_owned(),
+        }),
         Some(_) => Ok(()),
     }
 }
@@ -80,8 +82,18 @@ mod tests {
     #[test]
     fn only_api_version_prefix_is_stripped_from_path() {
         assert_eq!(split_version("/v1.41/services"), Some(("1.41", "/services")));
-        assert_eq!(split_version("/v1.41/services/a/b"), Some(("1.41", "/services/a/b")));
-        for path in ["/services", "/version", "/volumes/v1", "/v1.41", "/mesh/v1/vips", "/vx/y"] {
+        assert_eq!(
+            split_version("/v1.41/services/a/b"),
+            Some(("1.41", "/services/a/b"))
+        );
+        for path in [
+            "/services",
+            "/version",
+            "/volumes/v1",
+            "/v1.41",
+            "/mesh/v1/vips",
+            "/vx/y",
+        ] {
             assert_eq!(split_version(path), None, "{path}");
         }
     }
@@ -91,8 +103,18 @@ mod tests {
         for version in ["1.24", "1.41", "1.50", API_VERSION] {
             assert_eq!(check_version(version), Ok(()), "{version}");
         }
-        assert!(check_version("1.23").unwrap_err().to_string().starts_with("client version 1.23 is too old"));
-        assert!(check_version("1.99").unwrap_err().to_string().starts_with("client version 1.99 is too new"));
+        assert!(
+            check_version("1.23")
+                .unwrap_err()
+                .to_string()
+                .starts_with("client version 1.23 is too old")
+        );
+        assert!(
+            check_version("1.99")
+                .unwrap_err()
+                .to_string()
+                .starts_with("client version 1.99 is too new")
+        );
         assert!(check_version("2.0").is_err());
         assert!(check_version("1").is_err());
     }

@@ -25,7 +25,12 @@ impl<S> WriteTimeoutStream<S> {
     pub fn new(stream: S, limit: Duration) -> (Self, Arc<AtomicBool>) {
         let timeout_disabled = Arc::new(AtomicBool::new(false));
         (
-            Self { stream, limit, timeout_disabled: Arc::clone(&timeout_disabled), timer: None },
+            Self {
+                stream,
+                limit,
+                timeout_disabled: Arc::clone(&timeout_disabled),
+                timer: None,
+            },
             timeout_disabled,
         )
     }
@@ -42,7 +47,10 @@ impl<S> WriteTimeoutStream<S> {
         }
         let limit = self.limit;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(limit)));
-        timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        timer
+            .as_mut()
+            .poll(context)
+            .map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 

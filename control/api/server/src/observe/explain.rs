@@ -22,13 +22,19 @@ use axum::http::HeaderMap;
 use mesh_api::human::host_port;
 use mesh_api::mesh::DnsLookup;
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
-use mesh_core::id::NodeId;
+use mesh_core::features::database_ports;
+use mesh_core::status::ambiguous_names;
+use mesh_core::status::ambiguous_names::AmbiguousName;
 use mesh_core::store::Store;
 use mesh_dataplane::desired::is_cloud_metadata;
 use mesh_dataplane::policy::{Connection, Counterpart};
 use mesh_manager::node_clients::NodeClient;
+use mesh_model::id::NodeId;
+use mesh_model::label::{CLIENTS, CLOUD_METADATA};
+use mesh_model::object::Service;
 use mesh_policy::Label;
 use mesh_rpc::proto::ResolveRequest;
+use mesh_shares::Owner;
 
 use self::history::Path;
 use self::source::Source;
@@ -38,7 +44,6 @@ use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, query};
 use crate::error::ApiError;
 use crate::http::extract::Params;
-use crate::http::owner::Owner;
 
 /// Maximum number of addresses and of backends that are checked.
 const BACKENDS_MAX: usize = 32;
@@ -60,7 +65,11 @@ pub async fn explain(
     params: Params,
 ) -> Result<JsonResponse<Vec<ConnectionCheck>>, ApiError> {
     let url = Some(params.text("target")).filter(|target| target.contains("://"));
-    let (host, port) = if url.is_some() { Default::default() } else { target::parse(params.text("target"))? };
+    let (host, port) = if url.is_some() {
+        Default::default()
+    } else {
+        target::parse(params.text("target"))?
+    };
     let store = api.cluster.manager()?.read().await?;
     let leader = api.cluster.info().node.ok_or(ApiError::NotManager)?;
     let mut explainer = Explainer {
@@ -88,13 +97,20 @@ pub async fn explain(
     if let Some(path) = &explainer.path {
         // The last check remains the one that decides.
         let history = explainer.check_history(path).await?;
-        explainer.checks.insert(explainer.checks.len().saturating_sub(1), history);
+        explainer
+            .checks
+            .insert(explainer.checks.len().saturating_sub(1), history);
     }
     Ok(JsonResponse(explainer.checks))
 }
 
 fn finding(status: CheckStatus, check: &str, detail: String, fix: impl Into<String>) -> ConnectionCheck {
-    ConnectionCheck { check: check.to_owned(), status, detail, fix: fix.into() }
+    ConnectionCheck {
+        check: check.to_owned(),
+        status,
+        detail,
+        fix: fix.into(),
+    }
 }
 
 fn passed(check: &str, detail: String) -> ConnectionCheck {
@@ -158,27 +174,75 @@ impl Explainer<'_> {
 
     /// Returns the last check if `node`, at which the connection starts, does not respond.
     fn aborted(&self, check: &str, node: NodeId, error: &NodeError) -> ConnectionCheck {
-        finding(CheckStatus::Aborted, check, self.cannot_query(node, error), "meshctl node ls")
+        finding(
+            CheckStatus::Aborted,
+            check,
+            self.cannot_query(node, error),
+            "meshctl node ls",
+        )
     }
 
     async fn follow_client(&mut self, client: IpAddr) -> Result<(), Stop> {
         let route = target::of_client(self.store, self.leader, client, self.host, self.port)?;
         self.check_overlap(&route, client)?;
+        self.check_database(route.service, client)?;
         self.reach(&route).await
+    }
+
+    /// Fails if the target is the port of a database that is closed to `client`.
+    fn check_database(&self, service: &Service, client: IpAddr) -> Result<(), ConnectionCheck> {
+        let mut ports = service
+            .endpoint
+            .ports
+            .iter()
+            .filter(|it| self.port.is(it.published, it.protocol));
+        if !ports.any(|it| database_ports::is_closed_database(self.store, service, it))
+            || database_ports::admits_to_databases(self.store, client)
+        {
+            return Ok(());
+        }
+        let name = &service.spec.name;
+        let detail = format!(
+            "the rule for database ports applies, because {name} has no {CLIENTS}; it admits only private addresses and \
+             the cluster's nodes, and {client} is public"
+        );
+        let fix = format!(
+            "meshctl service update --label-add {CLIENTS}={client} {name} (list all clients of the service's ports and \
+             routes, or use {})",
+            database_ports::opening_label()
+        );
+        Err(obstacle("policy", detail, fix))
     }
 
     /// Fails if the tasks behind a published port route their replies to `client` into an overlay network. Replies
     /// belong in the ingress network, so an overlap with that network affects only a few addresses.
     fn check_overlap(&mut self, route: &Route<'_>, client: IpAddr) -> Result<(), ConnectionCheck> {
-        let tasks = self.store.service_tasks(route.service.id).filter(|task| task.should_run());
-        let networks = tasks.flat_map(|task| &task.endpoints).map(|endpoint| endpoint.network);
-        let Some(network) = overlap::containing(self.store, networks, client) else { return Ok(()) };
+        let tasks = self
+            .store
+            .service_tasks(route.service.id)
+            .filter(|task| task.should_run());
+        let networks = tasks
+            .flat_map(|task| &task.endpoints)
+            .map(|endpoint| endpoint.network);
+        let Some(network) = overlap::containing(self.store, networks, client) else {
+            return Ok(());
+        };
         if !network.spec.ingress || client == network.subnet.broadcast() {
-            return Err(overlap::obstacle(network, client, "so replies do not reach the client"));
+            return Err(overlap::obstacle(
+                network,
+                client,
+                "so replies do not reach the client",
+            ));
         }
-        let found =
-            overlap::obstacle(network, client, "so connections fail once a backend gets that address");
-        self.checks.push(ConnectionCheck { status: CheckStatus::Note, ..found });
+        let found = overlap::obstacle(
+            network,
+            client,
+            "so connections fail once a backend gets that address",
+        );
+        self.checks.push(ConnectionCheck {
+            status: CheckStatus::Note,
+            ..found
+        });
         Ok(())
     }
 
@@ -198,11 +262,18 @@ impl Explainer<'_> {
         }
         self.path = Some(Path::of_egress(store, source, &addresses, port));
         let endpoint = source.egress_endpoint(store)?;
-        let is_blocked = store.cluster().is_some_and(|it| it.spec.labels.parsed().block_metadata);
+        let is_blocked = store
+            .cluster()
+            .is_some_and(|it| it.spec.labels.parsed().block_metadata)
+            && !source.spec.container.label_values().cloud_metadata;
         if is_blocked && let Some(address) = addresses.iter().find(|it| is_cloud_metadata(**it, port.number))
         {
-            let detail = format!("the cluster blocks the metadata address {address} for all tasks");
-            return Err(obstacle("policy", detail, "meshctl swarm update --block-metadata=false").into());
+            let detail = format!("the cluster blocks the metadata address {address}");
+            let fix = format!(
+                "meshctl service update --container-label-add {CLOUD_METADATA}=on {}",
+                source.service_name
+            );
+            return Err(obstacle("policy", detail, fix).into());
         }
         source.check_ip_version(store, addresses[0])?;
         let name = &source.name;
@@ -215,7 +286,9 @@ impl Explainer<'_> {
         if egress.status == CheckStatus::Failed
             && host.parse::<IpAddr>().is_err()
             && let Ok((ipv6, _)) = self.look_up(source, "AAAA").await
-            && ipv6.first().is_some_and(|first| source.check_ip_version(store, *first).is_ok())
+            && ipv6
+                .first()
+                .is_some_and(|first| source.check_ip_version(store, *first).is_ok())
             && let allowed = self.check_egress(source, endpoint, &ipv6).await
             && allowed.status == CheckStatus::Ok
         {
@@ -249,11 +322,15 @@ impl Explainer<'_> {
     ) -> ConnectionCheck {
         let (service, port) = (&source.service_name, self.port);
         let Some(task) = source.task else {
-            let labels = self.store.service(source.service).map(|it| it.spec.labels.parsed());
+            let labels = self
+                .store
+                .service(source.service)
+                .map(|it| it.spec.labels.parsed());
             return match labels.and_then(|it| it.rules(Label::Egress)) {
-                Some(_) => {
-                    unchecked("policy", format!("no node has mesh.egress of {service} until a task runs"))
-                }
+                Some(_) => unchecked(
+                    "policy",
+                    format!("no node has mesh.egress of {service} until a task runs"),
+                ),
                 None => passed("policy", format!("no rule of {service} applies")),
             };
         };
@@ -261,26 +338,44 @@ impl Explainer<'_> {
         for address in addresses {
             let counterpart = Counterpart::Destination(*address);
             match self
-                .inspect(task, Connection { endpoint, counterpart, port: port.number, udp: port.udp })
+                .inspect(
+                    task,
+                    Connection {
+                        endpoint,
+                        counterpart,
+                        port: port.number,
+                        udp: port.udp,
+                    },
+                )
                 .await
             {
                 Ok(found) => verdicts.extend(found.verdicts),
                 Err(reason) => return finding(CheckStatus::Aborted, "policy", reason, "meshctl node ls"),
             }
         }
-        backends::policy_finding(self.store, task, &Vec::from_iter(verdicts), &host_port(self.host, port))
+        backends::policy_finding(
+            self.store,
+            task,
+            &Vec::from_iter(verdicts),
+            &host_port(self.host, port),
+        )
     }
 
     /// Resolves the target's host name on behalf of `source`. The DNS check fails if the name has no address.
     async fn resolve(&mut self, source: &Source<'_>) -> Result<Vec<IpAddr>, Stop> {
         let (store, host) = (self.store, self.host);
         if let Some(address) = source.extra_host(store, host) {
-            self.pass("dns", format!("/etc/hosts of {} maps {host} to {address}", source.name));
+            self.pass(
+                "dns",
+                format!("/etc/hosts of {} maps {host} to {address}", source.name),
+            );
             return Ok(vec![address]);
         }
         let (mut addresses, found) = self.look_up(source, "A").await?;
         // A task uses IPv6 only if it has to, because its own IPv6 address is a unique local address (RFC 6724).
-        let is_usable = addresses.first().is_some_and(|first| source.check_ip_version(store, *first).is_ok());
+        let is_usable = addresses
+            .first()
+            .is_some_and(|first| source.check_ip_version(store, *first).is_ok());
         if !is_usable && found.code == "NOERROR" && found.source != "table" {
             let (ipv6, _) = self.look_up(source, "AAAA").await?;
             addresses = if ipv6.is_empty() { addresses } else { ipv6 };
@@ -289,7 +384,20 @@ impl Explainer<'_> {
             return Err(target::unresolved(store, source, host, self.port, &found).into());
         }
         let shown: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-        self.pass("dns", format!("{} resolves {host} to {}", source.name, shown.join(", ")));
+        self.pass(
+            "dns",
+            format!("{} resolves {host} to {}", source.name, shown.join(", ")),
+        );
+        let is_asked = |it: &&AmbiguousName| {
+            it.name.eq_ignore_ascii_case(host)
+                && it
+                    .askers
+                    .iter()
+                    .any(|asker| asker.as_str() == source.service_name)
+        };
+        if let Some(name) = ambiguous_names::find(store).iter().find(is_asked) {
+            self.advise("dns", name.to_string(), name.remedy());
+        }
         Ok(addresses)
     }
 
@@ -306,7 +414,11 @@ impl Explainer<'_> {
             let (node, name) = target::lookup_without_task(store, source, host)?;
             (node.unwrap_or(self.leader), String::new(), name)
         };
-        let request = ResolveRequest { container, name, record_type: record_type.to_owned() };
+        let request = ResolveRequest {
+            container,
+            name,
+            record_type: record_type.to_owned(),
+        };
         let send = |mut client: NodeClient| async move { client.resolve(request).await };
         let found: DnsLookup = match query(&*self.api.cluster, store, node, TEST_TIMEOUT, send).await {
             Ok(found) => found,
@@ -316,6 +428,14 @@ impl Explainer<'_> {
             Err(error) => return Err(self.aborted("dns", node, &error).into()),
         };
         let address = |record: &String| record.rsplit(' ').next()?.parse().ok();
-        Ok((found.records.iter().filter_map(address).take(BACKENDS_MAX).collect(), found))
+        Ok((
+            found
+                .records
+                .iter()
+                .filter_map(address)
+                .take(BACKENDS_MAX)
+                .collect(),
+            found,
+        ))
     }
 }

@@ -13,9 +13,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use mesh_convert::service_status::counts;
-use mesh_core::object::Service;
-use mesh_core::store::Store;
+use mesh_status::service::missing_tasks;
 use prometheus_client::encoding::prometheus_text;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +25,10 @@ use crate::cluster::ClusterBackend;
 ///
 /// Returns the node's metrics in the Prometheus text format.
 pub(crate) async fn metrics(State(api): State<ObserveApi>) -> Response {
-    ([(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text(&*api.cluster, &*api.backend).await)
+    (
+        [(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)],
+        text(&*api.cluster, &*api.backend).await,
+    )
         .into_response()
 }
 
@@ -48,16 +49,10 @@ pub async fn serve(
 async fn text(cluster: &dyn ClusterBackend, backend: &dyn ObserveBackend) -> String {
     let store = cluster.manager().ok().map(|replicated| replicated.store());
     let cluster = store.map(|store| ClusterMetrics::new(&store, |service| missing_tasks(service, &store)));
-    Metrics { cluster, check: backend.monitor().last_check(), ..backend.metrics().await }.into_text()
-}
-
-/// Returns the number of desired tasks of `service` that are neither running nor finished. Returns 0
-/// for jobs, whose tasks are meant to exit.
-fn missing_tasks(service: &Service, store: &Store) -> u64 {
-    let counts = counts(service, store);
-    if service.spec.mode.is_job() {
-        0
-    } else {
-        counts.desired_tasks.saturating_sub(counts.running_tasks + counts.completed_tasks)
+    Metrics {
+        cluster,
+        check: backend.monitor().last_check(),
+        ..backend.metrics().await
     }
+    .into_text()
 }

@@ -5,16 +5,17 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::mesh::Flow;
-use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
+use mesh_model::id::NodeId;
+use mesh_node_service::network::flows::FLOW_MAX;
+use mesh_node_service::wire;
 use mesh_rpc::proto::FlowsRequest;
+use mesh_watch::ReplicatedStore;
 
 use super::ObserveApi;
-use super::flows::cluster::FLOW_MAX;
+use crate::cluster::ClusterBackend;
 use crate::cluster::nodes::NodeError;
-use crate::cluster::store::ReplicatedStore;
-use crate::cluster::{ClusterBackend, wire};
 use crate::error::ApiError;
 
 /// A stream of the network flows that a node reports. An error item describes why the stream failed.
@@ -65,8 +66,14 @@ impl Cluster for Nodes {
     }
 
     async fn flows(&self, node: NodeId, request: FlowsRequest) -> Result<Flows, NodeError> {
-        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(FLOW_MAX);
+        let mut client = self
+            .clients
+            .client(node, RESPONSE_TIMEOUT)
+            .max_decoding_message_size(FLOW_MAX);
         let flows = client.flows(request).await.map_err(NodeError::Call)?.into_inner();
-        Ok(flows.map_ok(wire::decode_flow).map_err(|_| NodeError::ConnectionLost).boxed())
+        Ok(flows
+            .map_ok(wire::decode_flow)
+            .map_err(|_| NodeError::ConnectionLost)
+            .boxed())
     }
 }

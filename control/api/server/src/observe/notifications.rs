@@ -1,26 +1,18 @@
-//! The receivers of notifications: their handlers and the requests to them. `monitor.rs` decides when to send one.
+//! Handlers that set, test and remove the receivers of notifications. [`mesh_manager::jobs::monitor`] notifies them.
 //!
 //! A receiver's URL is a secret, so no response, error or log line contains more of it than the host.
-
-mod message;
-mod response;
-mod target;
-
-use std::fmt;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::StatusCode;
 use mesh_api::status::{Receiver, ReceiverRequest, WEBHOOK_TYPES};
-use mesh_core::object::{Monitoring, WebhookType};
 use mesh_core::store::Store;
+use mesh_manager::jobs::monitor::notifications::{Failure, ReceiverKind, Target, likely_types};
+use mesh_manager::jobs::monitor::{monitoring, replacement};
+use mesh_model::object::{Monitoring, WebhookType};
 use reqwest::Url;
 
-pub(super) use self::response::Failure;
-pub(super) use self::target::Target;
 use super::ObserveApi;
-use super::diagnostics::monitoring;
-use super::monitor::replacement;
 use crate::cluster::change::commit;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Path};
@@ -28,34 +20,15 @@ use crate::http::extract::{Json, Path};
 /// Maximum length of a URL in bytes.
 const URL_MAX: usize = 2048;
 
-/// The purpose of a URL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReceiverKind {
-    Webhook,
-    Heartbeat,
-}
-
-impl fmt::Display for ReceiverKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Webhook => "webhook",
-            Self::Heartbeat => "heartbeat",
-        })
-    }
-}
-
-impl ReceiverKind {
-    const ALL: [Self; 2] = [Self::Webhook, Self::Heartbeat];
-
-    fn parse(text: &str) -> Result<Self, ApiError> {
-        let found = Self::ALL.into_iter().find(|it| it.to_string() == text);
-        found.ok_or_else(|| ApiError::field("kind", "expected webhook or heartbeat"))
-    }
+fn parse_kind(text: &str) -> Result<ReceiverKind, ApiError> {
+    let found = ReceiverKind::ALL.into_iter().find(|it| it.to_string() == text);
+    found.ok_or_else(|| ApiError::field("kind", "expected webhook or heartbeat"))
 }
 
 fn parse_url(text: &str) -> Result<Url, ApiError> {
-    let url =
-        Url::parse(text).ok().filter(|it| matches!(it.scheme(), "http" | "https") && text.len() <= URL_MAX);
+    let url = Url::parse(text)
+        .ok()
+        .filter(|it| matches!(it.scheme(), "http" | "https") && text.len() <= URL_MAX);
     let reason = || format!("expected an http:// or https:// URL of at most {URL_MAX} bytes");
     url.ok_or_else(|| ApiError::field("URL", reason()))
 }
@@ -64,16 +37,27 @@ fn parse_url(text: &str) -> Result<Url, ApiError> {
 fn candidates(kind: ReceiverKind, request: &ReceiverRequest) -> Result<Vec<Target>, ApiError> {
     let url = parse_url(&request.url)?;
     let types = match (kind, request.webhook_type.as_str()) {
-        (ReceiverKind::Heartbeat, "") => return Ok(vec![Target { url, webhook_type: None }]),
+        (ReceiverKind::Heartbeat, "") => {
+            return Ok(vec![Target {
+                url,
+                webhook_type: None,
+            }]);
+        }
         (ReceiverKind::Heartbeat, _) => return Err(ApiError::field("Type", "only a webhook has a type")),
-        (ReceiverKind::Webhook, "") => message::candidates(&url),
+        (ReceiverKind::Webhook, "") => likely_types(&url),
         (ReceiverKind::Webhook, name) => {
             let found = WebhookType::ALL.into_iter().find(|it| it.name() == name);
             let reason = || format!("expected one of {}", WEBHOOK_TYPES.join(", "));
             vec![found.ok_or_else(|| ApiError::field("Type", reason()))?]
         }
     };
-    Ok(types.into_iter().map(|it| Target { url: url.clone(), webhook_type: Some(it) }).collect())
+    Ok(types
+        .into_iter()
+        .map(|it| Target {
+            url: url.clone(),
+            webhook_type: Some(it),
+        })
+        .collect())
 }
 
 /// Returns the first of `candidates` that accepts a test. Continues only while the receiver rejects the body, and fails
@@ -92,7 +76,10 @@ async fn first_to_accept(candidates: Vec<Target>, leader: &str) -> Result<Target
 
 fn not_set(kind: ReceiverKind) -> ApiError {
     let message = format!("no {kind} is set; run `meshctl notify set {kind}`");
-    ApiError::Refused { status: StatusCode::CONFLICT, message }
+    ApiError::Refused {
+        status: StatusCode::CONFLICT,
+        message,
+    }
 }
 
 fn failed_test(kind: ReceiverKind, effect: &str, failure: &Failure) -> ApiError {
@@ -102,7 +89,10 @@ fn failed_test(kind: ReceiverKind, effect: &str, failure: &Failure) -> ApiError 
         ""
     };
     let message = format!("the test of the {kind} has failed{effect}: {failure}{hint}");
-    ApiError::Refused { status: StatusCode::BAD_GATEWAY, message }
+    ApiError::Refused {
+        status: StatusCode::BAD_GATEWAY,
+        message,
+    }
 }
 
 /// Stores or removes a receiver. A new webhook is notified of the open incidents.
@@ -132,8 +122,13 @@ async fn replace(
 /// Encodes the webhook in the body of a request to [`set`] if the request names a type, so that its version can be checked.
 pub(crate) fn encode_webhook(body: &[u8], _: &Store) -> Option<Vec<u8>> {
     let request: ReceiverRequest = mesh_api::decode::decode(body).ok()?;
-    let webhook_type = WebhookType::ALL.into_iter().find(|it| it.name() == request.webhook_type);
-    Some(mesh_encoding::encode(&Monitoring { webhook_type, ..Monitoring::default() }))
+    let webhook_type = WebhookType::ALL
+        .into_iter()
+        .find(|it| it.name() == request.webhook_type);
+    Some(mesh_encoding::encode(&Monitoring {
+        webhook_type,
+        ..Monitoring::default()
+    }))
 }
 
 /// Handles `GET /mesh/v1/notifications`.
@@ -146,11 +141,22 @@ pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<V
         Some(Receiver {
             kind: kind.to_string(),
             host: target.host().to_owned(),
-            webhook_type: target.webhook_type.map(WebhookType::name).unwrap_or_default().to_owned(),
-            error: api.backend.monitor().failure(kind).map(|it| it.to_string()).unwrap_or_default(),
+            webhook_type: target
+                .webhook_type
+                .map(WebhookType::name)
+                .unwrap_or_default()
+                .to_owned(),
+            error: api
+                .backend
+                .monitor()
+                .failure(kind)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
         })
     };
-    Ok(JsonResponse(ReceiverKind::ALL.into_iter().filter_map(describe).collect()))
+    Ok(JsonResponse(
+        ReceiverKind::ALL.into_iter().filter_map(describe).collect(),
+    ))
 }
 
 /// Handles `POST /mesh/v1/notifications/{kind}`.
@@ -162,7 +168,7 @@ pub(crate) async fn set(
     Path(kind): Path,
     Json(request): Json<ReceiverRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let kind = ReceiverKind::parse(&kind)?;
+    let kind = parse_kind(&kind)?;
     let candidates = candidates(kind, &request)?;
     api.cluster.manager()?;
     let accepted = first_to_accept(candidates, &api.cluster.info().hostname).await;
@@ -174,10 +180,13 @@ pub(crate) async fn set(
 ///
 /// Sends a test to the stored URL. A success ends the pause that the receiver has requested with `Retry-After`.
 pub(crate) async fn test(State(api): State<ObserveApi>, Path(kind): Path) -> Result<StatusCode, ApiError> {
-    let kind = ReceiverKind::parse(&kind)?;
+    let kind = parse_kind(&kind)?;
     let stored = monitoring(&api.cluster.manager()?.read().await?);
     let target = Target::stored(kind, &stored).ok_or_else(|| not_set(kind))?;
-    target.test(&api.cluster.info().hostname).await.map_err(|failure| failed_test(kind, "", &failure))?;
+    target
+        .test(&api.cluster.info().hostname)
+        .await
+        .map_err(|failure| failed_test(kind, "", &failure))?;
     api.backend.monitor().set_failure(kind, None);
     Ok(StatusCode::NO_CONTENT)
 }
@@ -186,7 +195,7 @@ pub(crate) async fn test(State(api): State<ObserveApi>, Path(kind): Path) -> Res
 ///
 /// Removes the stored URL.
 pub(crate) async fn remove(State(api): State<ObserveApi>, Path(kind): Path) -> Result<StatusCode, ApiError> {
-    replace(&api, ReceiverKind::parse(&kind)?, None).await
+    replace(&api, parse_kind(&kind)?, None).await
 }
 
 #[cfg(test)]
@@ -200,11 +209,18 @@ mod tests {
 
     #[test]
     fn invalid_url_is_rejected_without_being_quoted() {
-        for url in ["ftp://a/hunter2", "hunter2", "", &format!("https://a/hunter2{}", "x".repeat(URL_MAX))] {
+        for url in [
+            "ftp://a/hunter2",
+            "hunter2",
+            "",
+            &format!("https://a/hunter2{}", "x".repeat(URL_MAX)),
+        ] {
             assert!(!parse_url(url).unwrap_err().to_string().contains("hunter2"));
         }
         assert_eq!(
-            parse_url("HTTPS://me:hunter2@Example.com:8/hunter2").unwrap().host_str(),
+            parse_url("HTTPS://me:hunter2@Example.com:8/hunter2")
+                .unwrap()
+                .host_str(),
             Some("example.com")
         );
     }

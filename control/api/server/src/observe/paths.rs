@@ -11,11 +11,10 @@ use axum::Json as JsonResponse;
 use axum::extract::State;
 use mesh_agent::helpers::encryption::Sessions;
 use mesh_api::mesh::{PathRoute, PeerPath};
-use mesh_core::encryption::Stage;
-use mesh_core::object::{Node, NodeState};
-use mesh_core::store::Store;
 use mesh_dataplane::{PathFault, PathStatus, PathStatuses, Reachability};
 use mesh_encryption::{PeerStatus, Route};
+use mesh_model::encryption::Stage;
+use mesh_problems::paths::Directory;
 
 use super::ObserveApi;
 use crate::error::ApiError;
@@ -31,33 +30,54 @@ const NO_TUNNEL: &str = "no response through the encrypted tunnel; allow 7946/ud
 pub fn describe(stage: Stage, vxlan: &PathStatuses, sessions: &Sessions) -> Vec<PeerPath> {
     let none = BTreeMap::new();
     let tunnels = sessions.as_ref().unwrap_or(&none);
-    let peers: BTreeSet<&Ipv4Addr> =
-        vxlan.keys().filter(|_| !stage.encrypts()).chain(tunnels.keys()).collect();
+    let peers: BTreeSet<&Ipv4Addr> = vxlan
+        .keys()
+        .filter(|_| !stage.encrypts())
+        .chain(tunnels.keys())
+        .collect();
     let path = |peer: &Ipv4Addr| {
         let (mut path, problem) = if stage.encrypts() {
-            (tunnels.get(peer).map(through_tunnel).unwrap_or_default(), NO_TUNNEL)
+            (
+                tunnels.get(peer).map(through_tunnel).unwrap_or_default(),
+                NO_TUNNEL,
+            )
         } else {
             (vxlan.get(peer).map(through_vxlan).unwrap_or_default(), NO_SESSION)
         };
         let encrypted = tunnels.get(peer).map(PeerStatus::is_up);
-        path.problems.extend((encrypted == Some(false)).then(|| problem.to_owned()));
-        PeerPath { address: peer.to_string(), encrypted, encrypts_all: Some(stage.encrypts()), ..path }
+        path.problems
+            .extend((encrypted == Some(false)).then(|| problem.to_owned()));
+        PeerPath {
+            address: peer.to_string(),
+            encrypted,
+            encrypts_all: Some(stage.encrypts()),
+            ..path
+        }
     };
     peers.into_iter().map(path).collect()
 }
 
 fn measured(route: PathRoute, round_trip: Option<Duration>, mtu: Option<u16>) -> PeerPath {
     let round_trip = round_trip.map_or(0, |time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-    PeerPath { route, round_trip, mtu: mtu.unwrap_or(0), ..PeerPath::default() }
+    PeerPath {
+        route,
+        round_trip,
+        mtu: mtu.unwrap_or(0),
+        ..PeerPath::default()
+    }
 }
 
 fn through_tunnel(status: &PeerStatus) -> PeerPath {
     let working = |route| measured(route, status.round_trip, status.mtu);
     match status.route.filter(|_| status.is_up()) {
-        Some(Route::Direct(endpoint)) => {
-            PeerPath { endpoint: endpoint.to_string(), ..working(PathRoute::Direct) }
-        }
-        Some(Route::Relayed(relay)) => PeerPath { relay: relay.to_string(), ..working(PathRoute::Relayed) },
+        Some(Route::Direct(endpoint)) => PeerPath {
+            endpoint: endpoint.to_string(),
+            ..working(PathRoute::Direct)
+        },
+        Some(Route::Relayed(relay)) => PeerPath {
+            relay: relay.to_string(),
+            ..working(PathRoute::Relayed)
+        },
         None => measured(PathRoute::Unreachable, None, None),
     }
 }
@@ -65,38 +85,18 @@ fn through_tunnel(status: &PeerStatus) -> PeerPath {
 fn through_vxlan(status: &PathStatus) -> PeerPath {
     let path = if status.round_trip.is_some() {
         measured(PathRoute::Direct, status.round_trip, status.mtu)
-    } else if status.faults.iter().any(|fault| matches!(fault, PathFault::Tunnel { .. })) {
+    } else if status
+        .faults
+        .iter()
+        .any(|fault| matches!(fault, PathFault::Tunnel { .. }))
+    {
         measured(PathRoute::Unreachable, None, None)
     } else {
         PeerPath::default()
     };
-    PeerPath { problems: status.faults.iter().map(ToString::to_string).collect(), ..path }
-}
-
-/// The cluster's nodes, keyed by their numbers.
-pub(super) struct Directory<'a>(pub BTreeMap<String, &'a Node>);
-
-impl<'a> Directory<'a> {
-    pub fn of(store: &'a Store) -> Self {
-        let mut nodes: Vec<_> =
-            store.nodes().filter(|node| node.status.state != NodeState::Disconnected).collect();
-        // A machine that has rejoined the cluster appears as two nodes with the same number. The live node must win.
-        nodes.sort_by_key(|node| !node.status.state.is_down_or_left());
-        Self(nodes.into_iter().map(|node| (node.status.number().to_string(), &**node)).collect())
-    }
-
-    /// Fills in the names of the peer and the relay of `path`, and returns the peer. Marks encryption as unknown if the
-    /// peer is down and unreachable, because it may have missed a switch.
-    pub fn name(&self, path: &mut PeerPath) -> Option<&'a Node> {
-        if let Some(relay) = self.0.get(&path.relay) {
-            path.relay.clone_from(&relay.description.hostname);
-        }
-        let peer = self.0.get(&path.address)?;
-        (path.peer, path.peer_id) = (peer.description.hostname.clone(), peer.id.to_string());
-        if path.route == PathRoute::Unreachable && peer.status.state.is_down_or_left() {
-            path.encrypts_all = None;
-        }
-        Some(peer)
+    PeerPath {
+        problems: status.faults.iter().map(ToString::to_string).collect(),
+        ..path
     }
 }
 
@@ -107,7 +107,11 @@ impl<'a> Directory<'a> {
 /// absent.
 pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<Vec<PeerPath>>, ApiError> {
     let mut paths = api.backend.paths().await?;
-    let probes = api.backend.dataplane().map(|it| it.probe_results().borrow().clone()).unwrap_or_default();
+    let probes = api
+        .backend
+        .dataplane()
+        .map(|it| it.probe_results().borrow().clone())
+        .unwrap_or_default();
     let store = api.cluster.manager().ok().map(|manager| manager.store());
     let directory = store.as_ref().map(Directory::of);
     for path in &mut paths {
@@ -116,7 +120,8 @@ pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<V
             continue;
         }
         // The liveness probes and the node's state are more recent than the last VXLAN check.
-        path.route = match path.address.parse().ok().and_then(|number| probes.get(&number)) {
+        let result = path.address.parse().ok().and_then(|number| probes.get(&number));
+        path.route = match result.and_then(|it| it.reachability) {
             Some(Reachability::Lost) => PathRoute::Unreachable,
             None if peer.is_some_and(|peer| peer.status.state.is_down_or_left()) => PathRoute::Unknown,
             _ => continue,
@@ -135,16 +140,39 @@ mod tests {
     #[test]
     fn path_follows_the_transport_of_the_stage() {
         let peer = Ipv4Addr::new(192, 0, 2, 12);
-        let closed = PathStatus { faults: vec![PathFault::Tunnel { port: 4789 }], ..PathStatus::default() };
+        let closed = PathStatus {
+            faults: vec![PathFault::Tunnel { port: 4789 }],
+            ..PathStatus::default()
+        };
         let shown = |stage, vxlan: &PathStatus, liveness| {
             let route = Some(Route::Relayed(Ipv4Addr::new(192, 0, 2, 11)));
-            let tunnel = PeerStatus { liveness, route, mtu: Some(1400), ..PeerStatus::default() };
-            let path =
-                describe(stage, &[(peer, vxlan.clone())].into(), &Ok([(peer, tunnel)].into())).remove(0);
-            [path.route_text(), path.mtu_text(), path.encrypted_text().to_owned(), path.problems.concat()]
+            let tunnel = PeerStatus {
+                liveness,
+                route,
+                mtu: Some(1400),
+                ..PeerStatus::default()
+            };
+            let path = describe(
+                stage,
+                &[(peer, vxlan.clone())].into(),
+                &Ok([(peer, tunnel)].into()),
+            )
+            .remove(0);
+            [
+                path.route_text(),
+                path.mtu_text(),
+                path.encrypted_text().to_owned(),
+                path.problems.concat(),
+            ]
         };
-        assert_eq!(shown(Stage::On, &closed, Liveness::Up), ["relayed via 192.0.2.11", "1400", "yes", ""]);
-        assert_eq!(shown(Stage::On, &closed, Liveness::Lost), ["unreachable", "-", "yes", NO_TUNNEL]);
+        assert_eq!(
+            shown(Stage::On, &closed, Liveness::Up),
+            ["relayed via 192.0.2.11", "1400", "yes", ""]
+        );
+        assert_eq!(
+            shown(Stage::On, &closed, Liveness::Lost),
+            ["unreachable", "-", "yes", NO_TUNNEL]
+        );
         assert_eq!(
             shown(Stage::Preparing, &closed, Liveness::Up),
             ["unreachable", "-", "partly", &closed.faults[0].to_string()]

@@ -10,16 +10,16 @@ use futures_util::{FutureExt, StreamExt};
 use mesh_api::mesh::StackStatus;
 use mesh_convert::rollout::{removed, show, show_stack};
 use mesh_core::command::Refusal;
-use mesh_core::id::ServiceId;
-use mesh_core::rollout::Observer;
+use mesh_core::status::rollout::Observer;
 use mesh_core::store::{Change, Delta, Store};
+use mesh_model::id::ServiceId;
 use mesh_rpc::clock::now;
+use mesh_watch::{ReplicatedStore, StoreEvent};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::cluster::ClusterApi;
-use crate::cluster::store::{ReplicatedStore, StoreEvent};
 use crate::error::ApiError;
 use crate::http::extract::{IsDeployer, Params, Path};
 use crate::http::response::{json_lines, line, until_closed};
@@ -48,12 +48,18 @@ pub async fn of_service(
     let mut observer = Observer::new(params.number("since")?.unwrap_or(0));
     observer.run = params.number("run")?;
     observer.awaits_rebalance = params.flag("rebalance");
-    respond(&api, &params, observer, vec![service.id], move |observer, store| {
-        let shown = store
-            .service(service.id)
-            .map(|it| show(&observer.rollout(store, it, now()), it, observer, store));
-        line(&shown.unwrap_or_else(|| removed(service.spec.name.as_str())))
-    })
+    respond(
+        &api,
+        &params,
+        observer,
+        vec![service.id],
+        move |observer, store| {
+            let shown = store
+                .service(service.id)
+                .map(|it| show(&observer.rollout(store, it, now()), it, observer, store));
+            line(&shown.unwrap_or_else(|| removed(service.spec.name.as_str())))
+        },
+    )
 }
 
 /// Handles `GET /mesh/v1/stacks/{name}`.
@@ -71,7 +77,10 @@ pub async fn of_stack(
     let observer = Observer::new(store.revisions(&name).next_back().map_or(0, |it| it.since));
     let services = store.stack_services(&name).map(|it| it.id).collect();
     respond(&api, &params, observer, services, move |observer, store| {
-        line(&StackStatus { is_deployer, ..show_stack(&name, observer, store, now()) })
+        line(&StackStatus {
+            is_deployer,
+            ..show_stack(&name, observer, store, now())
+        })
     })
 }
 
@@ -99,15 +108,28 @@ async fn follow(
     let mut events = replicated.events();
     let mut store = replicated.store();
     for service in services.iter().filter_map(|id| store.service(*id)) {
-        observer.observe(&store, &Change::Service(Delta { old: None, new: Some(service.clone()) }));
+        observer.observe(
+            &store,
+            &Change::Service(Delta {
+                old: None,
+                new: Some(service.clone()),
+            }),
+        );
         for task in store.service_tasks(service.id) {
-            observer
-                .observe(&store, &Change::Task(Delta { old: Some(task.clone()), new: Some(task.clone()) }));
+            observer.observe(
+                &store,
+                &Change::Task(Delta {
+                    old: Some(task.clone()),
+                    new: Some(task.clone()),
+                }),
+            );
         }
     }
     let is_observed = |change: &&Change| match change {
         Change::Task(Delta { new: Some(task), .. }) => services.contains(&task.service),
-        Change::Service(Delta { new: Some(service), .. }) => services.contains(&service.id),
+        Change::Service(Delta {
+            new: Some(service), ..
+        }) => services.contains(&service.id),
         _ => false,
     };
     let mut last = Bytes::new();
@@ -118,7 +140,9 @@ async fn follow(
         // A large service must not take more than a fifth of a CPU.
         let pause = begun.elapsed() * 4;
         if status != last || sent_at.elapsed() >= HEARTBEAT {
-            let Ok(()) = lines.send(status.clone()).await else { return };
+            let Ok(()) = lines.send(status.clone()).await else {
+                return;
+            };
             last = status;
             sent_at = Instant::now();
         }

@@ -31,7 +31,9 @@ pub async fn counters(State(api): State<ObserveApi>) -> Result<JsonResponse<Coun
 /// Returns the `Digest` of the cluster state.
 pub async fn digest(State(api): State<ObserveApi>) -> Result<JsonResponse<Digest>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
-    Ok(JsonResponse(Digest { digest: hex(&store.digest()) }))
+    Ok(JsonResponse(Digest {
+        digest: hex(&store.digest()),
+    }))
 }
 
 /// The timeout of [`convergence`], as `(default, maximum)`.
@@ -63,5 +65,9 @@ pub async fn convergence(
     };
     let store = replicated.store();
     let waiting = status.waiting.iter().map(|id| store.hostname(*id)).collect();
-    Ok(JsonResponse(Convergence { converged: status.converged, index, waiting }))
+    Ok(JsonResponse(Convergence {
+        converged: status.converged,
+        index,
+        waiting,
+    }))
 }

@@ -17,28 +17,27 @@ use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use futures_util::{StreamExt, stream};
-use mesh_agent::network::recorder::Recording;
 use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::map::{
     EdgeRequests, EdgeTraffic, MapEdge, MapParty, MethodTraffic, ServiceMap, TrafficHistory, TrafficMinute,
 };
-use mesh_core::id::NodeId;
-use mesh_core::object::NodeState;
 use mesh_core::store::Store;
+use mesh_model::id::NodeId;
+use mesh_model::object::NodeState;
+use mesh_node_service::network::traffic::{NodeTraffic, Query};
+use mesh_node_service::wire::decode;
 use mesh_proxy::report::OTHER_METHODS;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::Document;
-use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_SECS, Party, Report};
-use serde::{Deserialize, Serialize};
+use mesh_shares::Owner;
+use mesh_shares::Shares;
+use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_SECS, Party};
 use tokio::time::timeout;
 
-use super::ObserveApi;
 use crate::cluster::ClusterApi;
-use crate::cluster::nodes::{NodeError, decode};
+use crate::cluster::nodes::NodeError;
 use crate::error::ApiError;
 use crate::http::extract::Params;
-use crate::http::owner::Owner;
-use crate::http::shares::Shares;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENCY: usize = 64;
@@ -50,76 +49,6 @@ const RESPONSE_MAX: usize = 16 << 20;
 
 /// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
 static QUERIES: LazyLock<Shares> = LazyLock::new(|| Shares::new(8));
-
-/// The leader's request for a node's traffic metrics.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Query {
-    /// Requests each edge's counts for the last `window` seconds, or its totals if `window` is `None`. If `services` is
-    /// set, only edges that start or end at one of those services are returned.
-    Edges { window: Option<u64>, services: Option<BTreeSet<String>> },
-    /// Requests per-minute traffic counts, summed over the matching service map edges. An empty `caller` or `target`
-    /// acts as a wildcard.
-    Minutes { caller: String, target: String, port: Option<u64> },
-}
-
-/// A node's response to a [`Query`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeTraffic {
-    /// Whether the node runs with `--traffic-metrics off`.
-    is_disabled: bool,
-    is_full: bool,
-    /// Whether `report` omits the idle connections, as it does just after meshd has started.
-    lacks_gauges: bool,
-    report: Report,
-    /// The traffic of each task, as edges from its service.
-    tasks: Vec<EdgeReport>,
-    /// The proxied requests with each method, as edges from their service.
-    methods: Vec<EdgeReport>,
-    /// The counts per minute. Each key holds the minute's start in Unix seconds, and whether the counts are for HTTP/1
-    /// edges.
-    minutes: Vec<((u64, bool), Counts)>,
-}
-
-/// Returns this node's response to `query`.
-pub(crate) async fn local(api: &ObserveApi, query: &Query) -> Result<NodeTraffic, ApiError> {
-    let Some(recorder) = api.backend.traffic()? else {
-        return Ok(NodeTraffic { is_disabled: true, ..NodeTraffic::default() });
-    };
-    if matches!(query, Query::Edges { .. }) {
-        recorder.update_gauges().await;
-    }
-    Ok(recorder.read(|recording| respond(query, &recording)).await)
-}
-
-fn respond(
-    query: &Query,
-    Recording { history, tasks, methods, now, is_full, has_gauges }: &Recording<'_>,
-) -> NodeTraffic {
-    let mut response =
-        NodeTraffic { is_full: *is_full, lacks_gauges: !*has_gauges, ..NodeTraffic::default() };
-    match query {
-        Query::Edges { window, services } => {
-            let has =
-                |names: &BTreeSet<_>, party: &Party| party.service().is_some_and(|name| names.contains(name));
-            let is_wanted =
-                |edge: &Edge| services.iter().all(|it| has(it, &edge.caller) || has(it, &edge.target));
-            response.report = history.report(*now, *window, is_wanted);
-            response.tasks = tasks.report(*now, *window, is_wanted).edges;
-            response.methods = methods.report(*now, *window, is_wanted).edges;
-        }
-        Query::Minutes { caller, target, port } => {
-            let is = |party: &Party, name: &str| name.is_empty() || party.to_string() == name;
-            let is_wanted = |edge: &Edge| {
-                is(&edge.caller, caller)
-                    && is(&edge.target, target)
-                    && port.is_none_or(|it| it == u64::from(edge.port))
-            };
-            response.minutes = history.minutes(*now, is_wanted).into_iter().collect();
-        }
-    }
-    response
-}
 
 /// Handles `GET /mesh/v1/map`.
 ///
@@ -136,7 +65,11 @@ pub(crate) async fn map(
 ) -> Result<JsonResponse<ServiceMap>, ApiError> {
     let window = match params.text("since") {
         "all" => None,
-        _ => Some(params.duration("since")?.map_or(MINUTE_SECS, |since| since.as_secs())),
+        _ => Some(
+            params
+                .duration("since")?
+                .map_or(MINUTE_SECS, |since| since.as_secs()),
+        ),
     };
     if window.is_some_and(|window| !(1..=HISTORY_SECS).contains(&window)) {
         return Err(ApiError::field(
@@ -146,17 +79,32 @@ pub(crate) async fn map(
     }
     let store = api.cluster.manager()?.read().await?;
     let services = selected_services(&store, params.text("service"), params.text("stack"))?;
-    let (mut responses, warnings) =
-        gather(&api, &Owner::of(&headers), &store, &Query::Edges { window, services: services.clone() })
-            .await;
-    let reports: Vec<_> = responses.iter_mut().flat_map(|(_, node)| take(&mut node.tasks)).collect();
+    let (mut responses, warnings) = gather(
+        &api,
+        &Owner::of(&headers),
+        &store,
+        &Query::Edges {
+            window,
+            services: services.clone(),
+        },
+    )
+    .await;
+    let reports: Vec<_> = responses
+        .iter_mut()
+        .flat_map(|(_, node)| take(&mut node.tasks))
+        .collect();
     let methods = merge_methods(responses.iter().flat_map(|(_, node)| &node.methods));
     let is_complete = warnings.is_empty();
     let map = merge(&store, responses, warnings);
     let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), &reports, &map.edges, window, now());
     // The traffic of a missing node could even out the shares.
     skews.retain(|_| is_complete);
-    Ok(JsonResponse(ServiceMap { tasks, methods, skews, ..map }))
+    Ok(JsonResponse(ServiceMap {
+        tasks,
+        methods,
+        skews,
+        ..map
+    }))
 }
 
 /// Returns the traffic of the last minute from all callers to `port` of `service`, on the nodes that respond.
@@ -167,7 +115,10 @@ pub(super) async fn to_port(
     service: &str,
     (port, udp): (u16, bool),
 ) -> Counts {
-    let query = Query::Edges { window: Some(MINUTE_SECS), services: Some([service.to_owned()].into()) };
+    let query = Query::Edges {
+        window: Some(MINUTE_SECS),
+        services: Some([service.to_owned()].into()),
+    };
     let (responses, _) = gather(api, owner, store, &query).await;
     let mut sum = Counts::default();
     for EdgeReport { edge, counts, .. } in responses.iter().flat_map(|(_, node)| &node.report.edges) {
@@ -183,7 +134,12 @@ fn merge_methods<'a>(reports: impl Iterator<Item = &'a EdgeReport>) -> Vec<Metho
     let mut services = BTreeMap::<_, BTreeMap<_, Counts>>::new();
     for report in reports.filter(|it| it.edge.caller.is_valid() && it.edge.target.is_valid()) {
         if let (Party::Service(service), Party::Method(method)) = (&report.edge.caller, &report.edge.target) {
-            services.entry(service).or_default().entry(method.as_str()).or_default().add(&report.counts);
+            services
+                .entry(service)
+                .or_default()
+                .entry(method.as_str())
+                .or_default()
+                .add(&report.counts);
         }
     }
     let mut all = Vec::new();
@@ -191,15 +147,20 @@ fn merge_methods<'a>(reports: impl Iterator<Item = &'a EdgeReport>) -> Vec<Metho
         let mut other = methods.remove(OTHER_METHODS).unwrap_or_default();
         let mut methods = Vec::from_iter(methods);
         methods.sort_by_key(|(_, counts)| Reverse(counts.proxied));
-        methods.drain(methods.len().min(METHODS_MAX)..).for_each(|(_, counts)| other.add(&counts));
+        methods
+            .drain(methods.len().min(METHODS_MAX)..)
+            .for_each(|(_, counts)| other.add(&counts));
         methods.push((OTHER_METHODS, other));
-        all.extend(methods.iter().filter(|(_, counts)| counts.is_http()).map(|(method, counts)| {
-            MethodTraffic {
-                service: service.clone(),
-                method: (*method).to_owned(),
-                outcomes: show_requests(counts),
-            }
-        }));
+        all.extend(
+            methods
+                .iter()
+                .filter(|(_, counts)| counts.is_http())
+                .map(|(method, counts)| MethodTraffic {
+                    service: service.clone(),
+                    method: (*method).to_owned(),
+                    outcomes: show_requests(counts),
+                }),
+        );
     }
     all
 }
@@ -213,10 +174,13 @@ fn selected_services(
 ) -> Result<Option<BTreeSet<String>>, ApiError> {
     let names: BTreeSet<_> = match (service, stack) {
         ("", "") => return Ok(None),
-        (_, "") => {
-            [store.find_service(service).map_err(mesh_core::command::Refusal::from)?.spec.name.to_string()]
-                .into()
-        }
+        (_, "") => [store
+            .find_service(service)
+            .map_err(mesh_core::command::Refusal::from)?
+            .spec
+            .name
+            .to_string()]
+        .into(),
         ("", _) => {
             let members = store
                 .services()
@@ -227,7 +191,10 @@ fn selected_services(
     };
     if names.is_empty() {
         let message = format!("stack {stack} not found");
-        return Err(ApiError::Refused { status: axum::http::StatusCode::NOT_FOUND, message });
+        return Err(ApiError::Refused {
+            status: axum::http::StatusCode::NOT_FOUND,
+            message,
+        });
     }
     Ok(Some(names))
 }
@@ -235,20 +202,43 @@ fn selected_services(
 /// Builds the service map by summing each edge's counts over all nodes. `responses` holds each node's host name and
 /// response.
 fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
-    let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
+    let observed_seconds = responses
+        .iter()
+        .map(|(_, node)| node.report.observed_secs)
+        .min()
+        .unwrap_or(0);
     let is_valid = |party: &Party| party.is_valid() && !matches!(party, Party::Task(_) | Party::Method(_));
     let mut edges = BTreeMap::<Edge, EdgeReport>::new();
-    for (hostname, NodeTraffic { is_full, lacks_gauges, report, .. }) in responses {
+    for (
+        hostname,
+        NodeTraffic {
+            is_full,
+            lacks_gauges,
+            report,
+            ..
+        },
+    ) in responses
+    {
         if lacks_gauges {
-            warnings.push(format!("node {hostname} has not counted its open connections yet"));
+            warnings.push(format!(
+                "node {hostname} has not counted its open connections yet"
+            ));
         }
         if is_full || report.dropped != 0 {
-            warnings.push(format!("node {hostname} reached its edge limit; some edges are missing"));
+            warnings.push(format!(
+                "node {hostname} reached its edge limit; some edges are missing"
+            ));
         }
-        for part in
-            report.edges.into_iter().filter(|it| is_valid(&it.edge.caller) && is_valid(&it.edge.target))
+        for part in report
+            .edges
+            .into_iter()
+            .filter(|it| is_valid(&it.edge.caller) && is_valid(&it.edge.target))
         {
-            let empty = || EdgeReport { counts: Counts::default(), edge: part.edge.clone(), ..part };
+            let empty = || EdgeReport {
+                counts: Counts::default(),
+                edge: part.edge.clone(),
+                ..part
+            };
             let sum = edges.entry(part.edge.clone()).or_insert_with(empty);
             sum.counts.add(&part.counts);
             sum.seconds = sum.seconds.max(part.seconds);
@@ -258,14 +248,35 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
     }
     let party = |party: &Party| {
         let service = party.service().and_then(|name| store.service_by_name(name));
-        let stack = service.and_then(|service| service.spec.labels.get(NAMESPACE_LABEL)).cloned();
-        MapParty { kind: party.kind().to_owned(), name: party.to_string(), stack: stack.unwrap_or_default() }
+        let stack = service
+            .and_then(|service| service.spec.labels.get(NAMESPACE_LABEL))
+            .cloned();
+        MapParty {
+            kind: party.kind().to_owned(),
+            name: party.to_string(),
+            stack: stack.unwrap_or_default(),
+        }
     };
-    let show = |EdgeReport { edge, counts, seconds, is_http, idle_secs }| {
+    let show = |EdgeReport {
+                    edge,
+                    counts,
+                    seconds,
+                    is_http,
+                    idle_secs,
+                }| {
         let traffic = show_traffic(&counts, seconds, is_http, edge.protocol() == "tcp");
-        let traffic = EdgeTraffic { idle_seconds: idle_secs, ..traffic };
+        let traffic = EdgeTraffic {
+            idle_seconds: idle_secs,
+            ..traffic
+        };
         let (caller, target) = (party(&edge.caller), party(&edge.target));
-        MapEdge { caller, target, port: edge.port, protocol: edge.protocol().to_owned(), traffic }
+        MapEdge {
+            caller,
+            target,
+            port: edge.port,
+            protocol: edge.protocol().to_owned(),
+            traffic,
+        }
     };
     ServiceMap {
         observed_seconds,
@@ -290,14 +301,21 @@ fn show_requests(counts: &Counts) -> EdgeRequests {
         waiting: counts.waiting,
         p50: counts.latency.percentile(50).map(nanos),
         p99: counts.latency.percentile(99).map(nanos),
-        grpc: counts.grpc.iter().map(|(status, count)| (status.name().to_owned(), *count)).collect(),
+        grpc: counts
+            .grpc
+            .iter()
+            .map(|(status, count)| (status.name().to_owned(), *count))
+            .collect(),
         proxied: counts.proxied,
         retries: counts.retries,
         ejections: counts.ejections,
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a rate does not need more than 53 bits")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a rate does not need more than 53 bits"
+)]
 fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> EdgeTraffic {
     let (total, failed) = counts.outcomes(is_http);
     EdgeTraffic {
@@ -313,7 +331,9 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         sent: counts.sent,
         received: counts.received,
         retransmitted: is_tcp.then_some(counts.retransmitted),
-        handshake: nanos(counts.handshake_micros).checked_div(counts.opened).filter(|nanos| *nanos != 0),
+        handshake: nanos(counts.handshake_micros)
+            .checked_div(counts.opened)
+            .filter(|nanos| *nanos != 0),
         success_rate: (is_tcp && total != 0 && (is_http || failed != 0))
             .then(|| 1.0 - failed as f64 / total as f64),
         requests: is_http.then(|| show_requests(counts)),
@@ -332,11 +352,19 @@ pub(crate) async fn history(
     params: Params,
 ) -> Result<JsonResponse<TrafficHistory>, ApiError> {
     let [caller, target] = ["caller", "target"].map(|name| params.text(name).to_owned());
-    let query = Query::Minutes { caller, target, port: params.number("port")? };
+    let query = Query::Minutes {
+        caller,
+        target,
+        port: params.number("port")?,
+    };
     let store = api.cluster.manager()?.read().await?;
     let (responses, warnings) = gather(&api, &Owner::of(&headers), &store, &query).await;
     let now = Duration::from_nanos(now().0).as_secs();
-    Ok(JsonResponse(TrafficHistory { now, minutes: merge_minutes(responses, now), warnings }))
+    Ok(JsonResponse(TrafficHistory {
+        now,
+        minutes: merge_minutes(responses, now),
+        warnings,
+    }))
 }
 
 fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<TrafficMinute> {
@@ -351,7 +379,11 @@ fn merge_minutes(responses: Vec<(String, NodeTraffic)>, now: u64) -> Vec<Traffic
         start,
         traffic: show_traffic(&counts, (now - start + 1).min(MINUTE_SECS), is_http, true),
     };
-    minutes.into_iter().filter(|((_, is_http), _)| *is_http == has_http).map(show).collect()
+    minutes
+        .into_iter()
+        .filter(|((_, is_http), _)| *is_http == has_http)
+        .map(show)
+        .collect()
 }
 
 /// Sends `query` to all nodes that have not left the cluster. Returns the responses with the nodes' host names, and a
@@ -363,23 +395,37 @@ async fn gather(
     query: &Query,
 ) -> (Vec<(String, NodeTraffic)>, Vec<String>) {
     let _permit = QUERIES.take(owner).await;
-    let request = &Document { json: serde_json::to_vec(query).unwrap_or_default() };
+    let request = &Document {
+        json: serde_json::to_vec(query).unwrap_or_default(),
+    };
     let query_node = |node: NodeId| async move {
-        let client = api.cluster.node_client(store, node, 2 * NODE_TIMEOUT).map_err(|_| NodeError::Down)?;
-        let response =
-            timeout(NODE_TIMEOUT, client.max_decoding_message_size(RESPONSE_MAX).traffic(request.clone()))
-                .await;
+        let client = api
+            .cluster
+            .node_client(store, node, 2 * NODE_TIMEOUT)
+            .map_err(|_| NodeError::Down)?;
+        let response = timeout(
+            NODE_TIMEOUT,
+            client
+                .max_decoding_message_size(RESPONSE_MAX)
+                .traffic(request.clone()),
+        )
+        .await;
         let response = response.map_err(|_| NodeError::TimedOut { limit: NODE_TIMEOUT })?;
         match decode(response.map_err(NodeError::Call)?.get_ref())? {
-            NodeTraffic { is_disabled: true, .. } => Err(NodeError::TrafficMetricsOff),
+            NodeTraffic {
+                is_disabled: true, ..
+            } => Err(NodeError::TrafficMetricsOff),
             traffic if traffic.report.edges.len().max(traffic.methods.len()) > mesh_traffic::EDGES_MAX => {
                 Err(NodeError::InvalidResponse)
             }
             traffic => Ok(traffic),
         }
     };
-    let nodes: Vec<_> =
-        store.nodes().filter(|it| it.status.state != NodeState::Disconnected).map(|it| it.id).collect();
+    let nodes: Vec<_> = store
+        .nodes()
+        .filter(|it| it.status.state != NodeState::Disconnected)
+        .map(|it| it.id)
+        .collect();
     let requests: Vec<_> = nodes.iter().copied().map(query_node).collect();
     let results: Vec<_> = stream::iter(requests).buffered(CONCURRENCY).collect().await;
     let (mut responses, mut warnings) = (Vec::new(), Vec::new());

@@ -14,14 +14,14 @@ use futures_util::StreamExt;
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
 use mesh_convert::{network, node, service, task};
 use mesh_core::command::Refusal;
-use mesh_core::id::ServiceId;
-use mesh_core::object::{Service, Task};
 use mesh_core::store::{Change, Delta, Store};
+use mesh_model::id::ServiceId;
+use mesh_model::object::{Service, Task};
+use mesh_watch::{ReplicatedStore, StoreEvent};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::cluster::ClusterApi;
-use crate::cluster::store::{ReplicatedStore, StoreEvent};
 use crate::error::ApiError;
 use crate::http::extract::Params;
 use crate::http::response::{self, json_lines, line};
@@ -42,14 +42,20 @@ pub async fn watch(State(api): State<ClusterApi>, params: Params) -> Result<Resp
     let store = replicated.read().await?;
     let scope = Scope::read(&params, &store)?;
     let (lines, reader) = mpsc::channel(QUEUE_LENGTH);
-    let watcher = Watcher { replicated, scope, lines };
+    let watcher = Watcher {
+        replicated,
+        scope,
+        lines,
+    };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run(since) => {}
             () = response::closed(api.closing) => {}
         }
     });
-    Ok(json_lines(Body::from_stream(ReceiverStream::new(reader).map(Ok::<_, Infallible>))))
+    Ok(json_lines(Body::from_stream(
+        ReceiverStream::new(reader).map(Ok::<_, Infallible>),
+    )))
 }
 
 /// The object kinds and the service that a watch covers.
@@ -65,12 +71,18 @@ impl Scope {
             "service" => Ok(ObjectKind::Service),
             "task" => Ok(ObjectKind::Task),
             "network" => Ok(ObjectKind::Network),
-            other => {
-                Err(ApiError::field("kinds", format!("{other:?}: expected node, service, task or network")))
-            }
+            other => Err(ApiError::field(
+                "kinds",
+                format!("{other:?}: expected node, service, task or network"),
+            )),
         };
         let kinds = match params.text("kinds") {
-            "" => vec![ObjectKind::Node, ObjectKind::Service, ObjectKind::Task, ObjectKind::Network],
+            "" => vec![
+                ObjectKind::Node,
+                ObjectKind::Service,
+                ObjectKind::Task,
+                ObjectKind::Network,
+            ],
             words => words.split(',').map(kind).collect::<Result<_, _>>()?,
         };
         let service = match params.text("service") {
@@ -207,7 +219,10 @@ impl Watcher {
     async fn send_changes(&self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
         let store = self.replicated.store();
         let mut last = None;
-        for event in changes.iter().filter_map(|change| self.event(index, change, &store)) {
+        for event in changes
+            .iter()
+            .filter_map(|change| self.event(index, change, &store))
+        {
             if let Some(before) = last.replace(event) {
                 self.send_event(&before.with_more()).await?;
             }
@@ -230,17 +245,31 @@ impl Watcher {
             | Change::Volume(_) => return None,
             Change::Node(delta) => {
                 let id = either_version(delta)?.id.to_string();
-                (ObjectKind::Node, id, delta.new.as_ref().map(|found| put(index, self.node(found, store))))
+                (
+                    ObjectKind::Node,
+                    id,
+                    delta
+                        .new
+                        .as_ref()
+                        .map(|found| put(index, self.node(found, store))),
+                )
             }
             Change::Network(delta) => {
                 let delta = delta.client_view();
                 let id = either_version(&delta)?.id.to_string();
-                (ObjectKind::Network, id, delta.new.as_ref().map(|found| put(index, network_object(found))))
+                (
+                    ObjectKind::Network,
+                    id,
+                    delta.new.as_ref().map(|found| put(index, network_object(found))),
+                )
             }
             Change::Service(delta) => {
                 let id = either_version(delta)?.id;
                 self.scope.of_service(id).then_some(())?;
-                let event = delta.new.as_ref().map(|found| put(index, service_object(found, store)));
+                let event = delta
+                    .new
+                    .as_ref()
+                    .map(|found| put(index, service_object(found, store)));
                 (ObjectKind::Service, id.to_string(), event)
             }
             Change::Task(delta) => {
@@ -250,12 +279,20 @@ impl Watcher {
                 (ObjectKind::Task, found.id.to_string(), event)
             }
         };
-        let gone = WatchEvent::Delete { index, kind, id, more: false };
+        let gone = WatchEvent::Delete {
+            index,
+            kind,
+            id,
+            more: false,
+        };
         self.scope.has(kind).then_some(event.unwrap_or(gone))
     }
 
-    fn node(&self, found: &mesh_core::object::Node, store: &Store) -> Object {
-        Object::Node(Box::new(node::show(found, &node::View::new(self.replicated.peers(), store))))
+    fn node(&self, found: &mesh_model::object::Node, store: &Store) -> Object {
+        Object::Node(Box::new(node::show(
+            found,
+            &node::View::new(self.replicated.peers(), store),
+        )))
     }
 
     async fn send_event(&self, event: &WatchEvent) -> Result<(), ClientDisconnected> {
@@ -270,7 +307,7 @@ fn event_builder<'a>(show: impl Fn(&Watcher, &Store, u64) -> WatchEvent + Send +
     Box::new(show)
 }
 
-fn network_object(found: &mesh_core::object::Network) -> Object {
+fn network_object(found: &mesh_model::object::Network) -> Object {
     Object::Network(Box::new(network::show(found)))
 }
 
@@ -283,7 +320,11 @@ fn task_event(index: u64, found: &Task, store: &Store) -> WatchEvent {
 }
 
 fn put(index: u64, object: Object) -> WatchEvent {
-    WatchEvent::Put { index, object, more: false }
+    WatchEvent::Put {
+        index,
+        object,
+        more: false,
+    }
 }
 
 /// Returns a changed object in its new version, or in its old version if the object was deleted. This is meant for

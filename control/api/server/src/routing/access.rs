@@ -10,10 +10,12 @@ mod redact;
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use mesh_core::name::Name;
 use mesh_core::store::Store;
-use mesh_core::user::UserRole;
+use mesh_model::name::Name;
+use mesh_model::user::UserRole;
 use mesh_rpc::clock::now;
+use mesh_shares::Owner;
+use mesh_shares::Shares;
 use percent_encoding::percent_decode_str;
 
 use super::route::{Access, Disclosure, Endless, Route, Scope};
@@ -22,8 +24,6 @@ use crate::error::ApiError;
 use crate::http::body::discard_body;
 use crate::http::extract::{IsDeployer, Params};
 use crate::http::next::Next;
-use crate::http::owner::Owner;
-use crate::http::shares::Shares;
 use crate::http::{Credential, PeerUid};
 
 /// Maximum number of redacted responses that one listener holds in memory. Requests beyond a client's share wait.
@@ -51,7 +51,9 @@ pub struct Identity {
 impl Identity {
     /// Returns the user as an owner of the API's resources, or `None` for a client of a Unix socket.
     pub fn owner(&self) -> Option<Owner> {
-        self.user.as_ref().map(|name| Owner::new(format_args!("user {name}")))
+        self.user
+            .as_ref()
+            .map(|name| Owner::new(format_args!("user {name}")))
     }
 }
 
@@ -64,8 +66,16 @@ pub async fn authenticate(
     credential: Credential,
 ) -> Result<Identity, ApiError> {
     match credential {
-        Credential::ApiSocket => Ok(Identity { access: Access::Admin, user: None, stack: None }),
-        Credential::DiscoverySocket => Ok(Identity { access: Access::Discovery, user: None, stack: None }),
+        Credential::ApiSocket => Ok(Identity {
+            access: Access::Admin,
+            user: None,
+            stack: None,
+        }),
+        Credential::DiscoverySocket => Ok(Identity {
+            access: Access::Discovery,
+            user: None,
+            stack: None,
+        }),
         Credential::Certificate(fingerprint) => {
             certificate_access(&cluster.manager()?.read().await?, &fingerprint)
         }
@@ -77,7 +87,9 @@ pub async fn authenticate(
 pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Identity, ApiError> {
     let users = store.cluster().and_then(|cluster| cluster.users.as_ref());
     let Some((name, user)) = users.and_then(|users| users.with_certificate(fingerprint)) else {
-        return Err(denied("the client certificate has been revoked; ask an admin for a new certificate"));
+        return Err(denied(
+            "the client certificate has been revoked; ask an admin for a new certificate",
+        ));
     };
     if user.expires_at <= now() {
         return Err(denied(&format!(
@@ -89,13 +101,20 @@ pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Ident
         UserRole::Viewer => (Access::Viewer, None),
         UserRole::Admin => (Access::Admin, None),
     };
-    Ok(Identity { access, user: Some(name.clone()), stack })
+    Ok(Identity {
+        access,
+        user: Some(name.clone()),
+        stack,
+    })
 }
 
 /// Returns an error with status 403. Access checks do not use status 401, because it can make Docker's CLI prompt for a
 /// registry login.
 pub fn denied(reason: &str) -> ApiError {
-    ApiError::Refused { status: StatusCode::FORBIDDEN, message: format!("permission denied: {reason}") }
+    ApiError::Refused {
+        status: StatusCode::FORBIDDEN,
+        message: format!("permission denied: {reason}"),
+    }
 }
 
 /// Rejects unauthorized requests. For clients other than admins, redacts successful responses unless the route is
@@ -124,7 +143,10 @@ pub async fn authorize(
             return Err(error);
         }
     };
-    let owner = identity.owner().or_else(|| request.extensions().get().cloned()).unwrap_or_default();
+    let owner = identity
+        .owner()
+        .or_else(|| request.extensions().get().cloned())
+        .unwrap_or_default();
     owner.write_to(request.headers_mut());
     let Identity { access, user, stack } = identity;
     let is_audited = route.audited.is_some();
@@ -141,11 +163,18 @@ pub async fn authorize(
     }
     let serving = audit::serve_as(cluster, &user, is_audited, request, next);
     let is_own = stack.is_some()
-        && matches!(route.deployer, Some(Scope::OwnStack | Scope::OwnService | Scope::OwnTask));
+        && matches!(
+            route.deployer,
+            Some(Scope::OwnStack | Scope::OwnService | Scope::OwnTask)
+        );
     if access == Access::Admin || is_own || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);
     }
-    let permit = if route.endless == Endless::Never { Some(permits.take(&owner).await) } else { None };
+    let permit = if route.endless == Endless::Never {
+        Some(permits.take(&owner).await)
+    } else {
+        None
+    };
     match serving.await {
         response if !response.status().is_success() => Ok(response),
         response if route.endless == Endless::Never => redact::document(response, permit).await,
@@ -157,27 +186,27 @@ fn check(access: Access, route: &Route, request: &Request) -> Result<(), ApiErro
     let (method, path) = (request.method(), request.uri().path());
     match access {
         Access::Admin => Ok(()),
-        Access::Discovery if route.access > access => {
-            Err(denied(&format!("{method} {path} is not available on the discovery socket")))
-        }
+        Access::Discovery if route.access > access => Err(denied(&format!(
+            "{method} {path} is not available on the discovery socket"
+        ))),
         Access::Viewer if route.access > access => {
             Err(denied(&format!("{method} {path} requires the admin role")))
         }
         // Log details can be confidential. A Docker Engine puts environment variables in them if the log option `env`
         // is set.
-        _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => {
-            Err(denied("the details of a container's logs require the admin role; omit --details"))
-        }
+        _ if route.path == "/containers/{id}/logs" && requests_details(request.uri()) => Err(denied(
+            "the details of a container's logs require the admin role; omit --details",
+        )),
         // The filter `event=exec_start: TEXT` matches every command that starts with TEXT. A viewer could use it to
         // guess a redacted command one character at a time.
-        _ if route.path == "/events" && filters_by_command(request.uri()) => {
-            Err(denied("filtering events by the command of an exec requires the admin role"))
-        }
+        _ if route.path == "/events" && filters_by_command(request.uri()) => Err(denied(
+            "filtering events by the command of an exec requires the admin role",
+        )),
         // This request has a side effect. It resolves the name on behalf of the task, which can allow the task to
         // connect to the resolved addresses.
-        _ if route.path == "/mesh/v1/explain" && targets_external_name(request.uri()) => {
-            Err(denied("explaining a connection to a DNS name with a dot requires the admin role"))
-        }
+        _ if route.path == "/mesh/v1/explain" && targets_external_name(request.uri()) => Err(denied(
+            "explaining a connection to a DNS name with a dot requires the admin role",
+        )),
         Access::Discovery | Access::Viewer => Ok(()),
     }
 }
@@ -195,13 +224,23 @@ fn targets_external_name(uri: &Uri) -> bool {
 /// Returns whether any `details` parameter in the query string is true. All occurrences are checked, because a Docker
 /// Engine uses the first value of a repeated parameter, whereas [`Params`] keeps the last.
 fn requests_details(uri: &Uri) -> bool {
-    let mut pairs = uri.query().unwrap_or_default().split(['&', ';']).filter_map(|pair| pair.split_once('='));
+    let mut pairs = uri
+        .query()
+        .unwrap_or_default()
+        .split(['&', ';'])
+        .filter_map(|pair| pair.split_once('='));
     pairs.any(|(name, value)| {
         percent_decode_str(name).eq(*b"details") && !matches!(value, "" | "0" | "false" | "False")
     })
 }
 
 fn filters_by_command(uri: &Uri) -> bool {
-    let filters = Params::of(uri).filters(&mesh_convert::event::FILTERS).unwrap_or_default();
-    filters.get("event").into_iter().flatten().any(|event| event.starts_with("exec_") && event.contains(':'))
+    let filters = Params::of(uri)
+        .filters(&mesh_convert::event::FILTERS)
+        .unwrap_or_default();
+    filters
+        .get("event")
+        .into_iter()
+        .flatten()
+        .any(|event| event.starts_with("exec_") && event.contains(':'))
 }

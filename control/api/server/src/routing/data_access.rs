@@ -4,7 +4,6 @@
 //! because operators need `exec` and `cp` to repair a cluster that has no quorum.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -15,6 +14,7 @@ use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Transaction};
 use mesh_manager::forward::Forwarded;
 use mesh_rpc::clock::now;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::forward;
@@ -47,7 +47,7 @@ pub struct RecentTunnels(Mutex<BTreeMap<RecordKey, Instant>>);
 
 impl RecentTunnels {
     fn current(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Instant>> {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         recent.retain(|_, recorded| recorded.elapsed() < TUNNEL_RECORD_INTERVAL);
         recent
     }
@@ -62,8 +62,14 @@ pub async fn serve(
     request: Request,
     next: Next<'_>,
 ) -> Response {
-    let Some((action, kind)) = route.audited else { return next.run(request).await };
-    let port = Params::of(request.uri()).number("port").ok().flatten().filter(|_| route.is_tunnel);
+    let Some((action, kind)) = route.audited else {
+        return next.run(request).await;
+    };
+    let port = Params::of(request.uri())
+        .number("port")
+        .ok()
+        .flatten()
+        .filter(|_| route.is_tunnel);
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let name = percent_encode(&(object_name(kind, &request) + &port));
     let uri = format!("{RECORD_PATH}?action={action}&kind={kind}&name={name}");
@@ -110,20 +116,27 @@ async fn record(api: Api, uri: String, caller: Option<HeaderValue>) -> bool {
 /// Sends a record to the leader, which can be this node. Fails unless the leader confirms the commit.
 async fn send_record(api: &Api, uri: String, caller: Option<HeaderValue>) -> Result<(), ApiError> {
     let failed = |message: String| ApiError::Cluster { message, retry: true };
-    let mut request =
-        http::Request::post(uri).body(Body::empty()).map_err(|error| failed(error.to_string()))?;
+    let mut request = http::Request::post(uri)
+        .body(Body::empty())
+        .map_err(|error| failed(error.to_string()))?;
     if let Some(caller) = caller {
         request.headers_mut().insert(audit::CALLER_HEADER, caller);
     }
     let Some(leader) = api.cluster.leader_client() else {
         return commit_record(api, request).await.map(drop);
     };
-    let forwarded = forward::send(&leader, request).await.map_err(|error| forward::refused(&error, false))?;
+    let forwarded = forward::send(&leader, request)
+        .await
+        .map_err(|error| forward::refused(&error, false))?;
     let status = match forwarded {
         Forwarded::Local(request) => commit_record(api, request).await?,
         Forwarded::Answered(response) => response.status(),
     };
-    if status.is_success() { Ok(()) } else { Err(failed(format!("the leader responded with {status}"))) }
+    if status.is_success() {
+        Ok(())
+    } else {
+        Err(failed(format!("the leader responded with {status}")))
+    }
 }
 
 /// Commits the record in the query of a request for [`RECORD_PATH`]. Fails if Raft cannot commit the record.
@@ -131,8 +144,21 @@ pub async fn commit_record(api: &Api, request: Request) -> Result<StatusCode, Ap
     let params = Params::of(request.uri());
     let [action, kind, name] = ["action", "kind", "name"].map(|key| params.text(key).to_owned());
     let at = now();
-    let record = AuditRecord { at, action, kind, id: name.clone(), name, ..AuditRecord::default() };
-    let transaction = Transaction { at, writes: vec![audit::attributed(record)] };
+    let record = AuditRecord {
+        at,
+        action,
+        kind,
+        id: name.clone(),
+        name,
+        ..AuditRecord::default()
+    };
+    let transaction = Transaction {
+        at,
+        writes: vec![audit::attributed(record)],
+    };
     let manager = api.cluster.manager()?;
-    change::commit(&*manager, |_, _| Ok((StatusCode::NO_CONTENT, transaction.clone()))).await
+    change::commit(&*manager, |_, _| {
+        Ok((StatusCode::NO_CONTENT, transaction.clone()))
+    })
+    .await
 }

@@ -9,6 +9,7 @@ use axum::http::header::{CONTENT_LENGTH, USER_AGENT};
 use axum::response::Response;
 use futures_util::FutureExt;
 use mesh_api::engine::container::ExecStart;
+use mesh_node_service::exec::sessions::unknown;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,7 +18,6 @@ use super::route::{TaskOperation, boxed};
 use super::state::Api;
 use super::task_node;
 use crate::docker::containers::exec::{attach, switch_protocols, take_upgrade};
-use crate::docker::containers::exec_sessions::unknown;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Path, RawPath};
 use crate::http::next::Next;
@@ -33,13 +33,18 @@ const DOCKER_PY_OUTPUT_DELAY: std::time::Duration = std::time::Duration::from_mi
 /// Returns a request body, and the channel that supplies its data.
 fn input_body() -> (mpsc::Sender<Bytes>, Body) {
     let (to, input) = mpsc::channel(INPUT_QUEUE_LENGTH);
-    (to, Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>)))
+    (
+        to,
+        Body::from_stream(ReceiverStream::new(input).map(Ok::<_, Infallible>)),
+    )
 }
 
 /// Serves a request that may upgrade its connection. `next` receives the client's data as the request body, and the
 /// client receives the response body.
 pub async fn tunnel(mut request: Request, next: Next<'_>) -> Response {
-    let Some(upgrade) = take_upgrade(&mut request) else { return next.run(request).await };
+    let Some(upgrade) = take_upgrade(&mut request) else {
+        return next.run(request).await;
+    };
     let (to, input) = input_body();
     request.headers_mut().remove(CONTENT_LENGTH);
     let response = next.run(request.map(|_| input)).await;
@@ -62,8 +67,10 @@ pub async fn start(
     let is_docker_py = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"docker-sdk-python"));
     let Json(wanted) = Json::<ExecStart>::from_request(request, &()).await?;
     let (to, input) = input_body();
-    let size =
-        wanted.console_size.map(|[rows, columns]| format!("&h={rows}&w={columns}")).unwrap_or_default();
+    let size = wanted
+        .console_size
+        .map(|[rows, columns]| format!("&h={rows}&w={columns}"))
+        .unwrap_or_default();
     let target = format!("/exec/{id}/attach?detach={}{size}", u8::from(wanted.detach));
     let mut attach_request = Request::new(input);
     *attach_request.method_mut() = Method::POST;

@@ -5,8 +5,8 @@ use axum::extract::Request;
 use axum::http::{self, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::ErrorCode;
-use mesh_core::version::{NeedsUpgrade, VersionRange};
 use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, LeaderClient, TrafficClass};
+use mesh_model::version::{NeedsUpgrade, VersionRange};
 
 use super::route::Route;
 use super::state::Api;
@@ -16,7 +16,9 @@ use crate::http::body::read_up_to;
 /// Forwards a request to the leader and returns the response. Retries once if the connection breaks before the leader
 /// responds and `Route::is_repeatable` allows a retry.
 pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Response, ApiError> {
-    let Some(leader) = api.cluster.leader_client() else { return Ok((route.handler)(request, api).await) };
+    let Some(leader) = api.cluster.leader_client() else {
+        return Ok((route.handler)(request, api).await);
+    };
     let safe = request.method().is_safe();
     let forward = |request| async {
         match send(&leader, request).await? {
@@ -38,7 +40,11 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
         Err(ForwardError::Broken) if (route.is_repeatable)(&body) => attempt().await.and_then(|response| {
             let is_certain =
                 safe || response.status().is_success() || response.status() == StatusCode::BAD_REQUEST;
-            if is_certain { Ok(response) } else { Err(ForwardError::Broken) }
+            if is_certain {
+                Ok(response)
+            } else {
+                Err(ForwardError::Broken)
+            }
         }),
         response => response,
     };
@@ -48,7 +54,9 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
 /// Fails if the request uses a field that requires a newer cluster version. The leader checks this too, but during an
 /// upgrade it may run an older release, which would ignore the unknown field and accept the request.
 async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiError> {
-    let Ok(replicated) = api.cluster.manager() else { return Ok(()) };
+    let Ok(replicated) = api.cluster.manager() else {
+        return Ok(());
+    };
     let store = replicated.store();
     if store.cluster_version() < VersionRange::SUPPORTED.max
         && let Some(spec) = (route.encode_spec)(body, &store)
@@ -57,7 +65,10 @@ async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiE
         // Check again after a linearizable read, in case the upgrade has just been finalized and the local store is
         // behind.
         NeedsUpgrade::check(&spec, replicated.read().await?.cluster_version()).map_err(|refusal| {
-            ApiError::Refused { status: StatusCode::BAD_REQUEST, message: refusal.to_string() }
+            ApiError::Refused {
+                status: StatusCode::BAD_REQUEST,
+                message: refusal.to_string(),
+            }
         })?;
     }
     Ok(())
@@ -66,9 +77,14 @@ async fn check_version(api: &Api, route: &Route, body: &[u8]) -> Result<(), ApiE
 /// Sends `request` to the leader, without retrying. If this manager is the leader, returns the request unsent as
 /// `Forwarded::Local`.
 pub async fn send(leader: &LeaderClient, mut request: Request) -> Result<Forwarded, ForwardError> {
-    let Some(target) = prefixed(request.uri()) else { return Ok(Forwarded::Local(request)) };
+    let Some(target) = prefixed(request.uri()) else {
+        return Ok(Forwarded::Local(request));
+    };
     let original = std::mem::replace(request.uri_mut(), target);
-    match leader.forward(TrafficClass::Users, strip_connection_headers(request), None).await? {
+    match leader
+        .forward(TrafficClass::Users, strip_connection_headers(request), None)
+        .await?
+    {
         Forwarded::Local(mut request) => {
             *request.uri_mut() = original;
             Ok(Forwarded::Local(request))
@@ -90,8 +106,13 @@ pub async fn send(leader: &LeaderClient, mut request: Request) -> Result<Forward
 /// Removes the `Host`, `Connection`, `Transfer-Encoding`, `Upgrade` and `Expect` headers, which do not apply to the
 /// HTTP/2 connection to the leader.
 fn strip_connection_headers(mut request: Request) -> Request {
-    for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE, header::EXPECT]
-    {
+    for name in [
+        header::HOST,
+        header::CONNECTION,
+        header::TRANSFER_ENCODING,
+        header::UPGRADE,
+        header::EXPECT,
+    ] {
         request.headers_mut().remove(name);
     }
     request
@@ -120,7 +141,10 @@ pub fn refused(error: &ForwardError, safe: bool) -> ApiError {
 /// not executed the request. Such a response has HTTP status 200 and carries a gRPC error status in its headers.
 fn denial(response: &Response) -> Option<ApiError> {
     let status = tonic::Status::from_header_map(response.headers())?;
-    let message = format!("the leader rejected this manager's request ({}): try again", status.message());
+    let message = format!(
+        "the leader rejected this manager's request ({}): try again",
+        status.message()
+    );
     Some(ApiError::Cluster { message, retry: true })
 }
 
@@ -131,7 +155,10 @@ mod tests {
     #[test]
     fn query_string_is_kept_when_uri_is_prefixed_for_forwarding() {
         let uri: Uri = "/tasks?filters=%7B%7D".parse().unwrap();
-        assert_eq!(prefixed(&uri).unwrap().to_string(), "/mesh.api/tasks?filters=%7B%7D");
+        assert_eq!(
+            prefixed(&uri).unwrap().to_string(),
+            "/mesh.api/tasks?filters=%7B%7D"
+        );
     }
 
     #[test]
@@ -140,14 +167,25 @@ mod tests {
         assert_eq!(refused.status(), 200, "gRPC errors use HTTP status 200");
         let error = denial(&refused).unwrap();
         assert_eq!(error.status(), 503);
-        assert!(error.to_string().contains("node x is no longer a manager"), "{error}");
+        assert!(
+            error.to_string().contains("node x is no longer a manager"),
+            "{error}"
+        );
         assert!(denial(&Response::new(Body::empty())).is_none());
     }
 
     #[test]
     fn write_outcome_is_unknown_if_leader_connection_breaks() {
-        assert!(refused(&ForwardError::Broken, false).to_string().contains("not known whether"));
-        assert!(refused(&ForwardError::Broken, true).to_string().contains("try again"));
+        assert!(
+            refused(&ForwardError::Broken, false)
+                .to_string()
+                .contains("not known whether")
+        );
+        assert!(
+            refused(&ForwardError::Broken, true)
+                .to_string()
+                .contains("try again")
+        );
         assert_eq!(refused(&ForwardError::NoLeader, false).status(), 503);
     }
 }

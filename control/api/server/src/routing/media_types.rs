@@ -28,13 +28,23 @@ pub async fn negotiate(route: &Route, request: Request, next: Next<'_>) -> Respo
     if version.is_before(42) && response.headers().get(CONTENT_TYPE) == Some(&MULTIPLEXED) {
         response.headers_mut().insert(CONTENT_TYPE, RAW);
     }
-    let Some(event_type) = event_type.filter(|_| response.status().is_success()) else { return response };
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(event_type));
-    if event_type == JSON_SEQUENCE { response.map(to_sequence) } else { response }
+    let Some(event_type) = event_type.filter(|_| response.status().is_success()) else {
+        return response;
+    };
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(event_type));
+    if event_type == JSON_SEQUENCE {
+        response.map(to_sequence)
+    } else {
+        response
+    }
 }
 
 fn event_type(headers: &HeaderMap, version: ClientVersion) -> &'static str {
-    let accepted = EVENT_TYPES.into_iter().filter_map(|offer| Some((offer, weight(headers, offer)?)));
+    let accepted = EVENT_TYPES
+        .into_iter()
+        .filter_map(|offer| Some((offer, weight(headers, offer)?)));
     match accepted.max_by(|(_, left), (_, right)| left.total_cmp(right)) {
         Some((offer, _)) => offer,
         None if version.is_before(52) => "application/json",
@@ -44,11 +54,16 @@ fn event_type(headers: &HeaderMap, version: ClientVersion) -> &'static str {
 
 /// Returns the weight that the `Accept` headers give to exactly `offer` (RFC 9110 section 12.5.1), unless it is 0.
 fn weight(headers: &HeaderMap, offer: &str) -> Option<f32> {
-    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let values = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     let weight = values.flat_map(|value| value.split(',')).find_map(|range| {
         let mut parts = range.split(';').map(str::trim);
         parts.next().filter(|name| name.eq_ignore_ascii_case(offer))?;
-        parts.find_map(|part| part.strip_prefix("q=")).map_or(Some(1.0), |weight| weight.parse().ok())
+        parts
+            .find_map(|part| part.strip_prefix("q="))
+            .map_or(Some(1.0), |weight| weight.parse().ok())
     });
     weight.filter(|weight| *weight > 0.0)
 }
@@ -57,6 +72,8 @@ fn weight(headers: &HeaderMap, offer: &str) -> Option<f32> {
 fn to_sequence(body: Body) -> Body {
     Body::from_stream(body.into_data_stream().map_ok(|chunk| {
         let lines = chunk.split_inclusive(|byte| *byte == b'\n');
-        lines.flat_map(|line| [&[RECORD_SEPARATOR], line].concat()).collect::<Bytes>()
+        lines
+            .flat_map(|line| [&[RECORD_SEPARATOR], line].concat())
+            .collect::<Bytes>()
     }))
 }

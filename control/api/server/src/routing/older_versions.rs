@@ -31,16 +31,56 @@ const IMAGE: &str = "/images/{*name}/json";
 const IMAGES: &str = "/images/json";
 
 static CHANGES: [Change; 10] = [
-    Change { minor: 52, paths: &["/networks/{id}"], revert: remove_status },
-    Change { minor: 52, paths: &[IMAGE], revert: add_unset_image_settings },
-    Change { minor: 50, paths: &[IMAGE], revert: add_container_settings },
-    Change { minor: 48, paths: &["/networks", "/networks/{id}"], revert: remove_enable_ipv4 },
-    Change { minor: 45, paths: &[IMAGE], revert: add_build_container },
-    Change { minor: 44, paths: &[IMAGE], revert: add_zero_creation_time },
-    Change { minor: 44, paths: &[IMAGE, IMAGES], revert: add_virtual_size },
-    Change { minor: 44, paths: &["/system/df"], revert: add_virtual_sizes },
-    Change { minor: 43, paths: &[IMAGES], revert: add_placeholder_names },
-    Change { minor: 25, paths: &["/services", "/services/{id}"], revert: add_service_networks },
+    Change {
+        minor: 52,
+        paths: &["/networks/{id}"],
+        revert: remove_status,
+    },
+    Change {
+        minor: 52,
+        paths: &[IMAGE],
+        revert: add_unset_image_settings,
+    },
+    Change {
+        minor: 50,
+        paths: &[IMAGE],
+        revert: add_container_settings,
+    },
+    Change {
+        minor: 48,
+        paths: &["/networks", "/networks/{id}"],
+        revert: remove_enable_ipv4,
+    },
+    Change {
+        minor: 45,
+        paths: &[IMAGE],
+        revert: add_build_container,
+    },
+    Change {
+        minor: 44,
+        paths: &[IMAGE],
+        revert: add_zero_creation_time,
+    },
+    Change {
+        minor: 44,
+        paths: &[IMAGE, IMAGES],
+        revert: add_virtual_size,
+    },
+    Change {
+        minor: 44,
+        paths: &["/system/df"],
+        revert: add_virtual_sizes,
+    },
+    Change {
+        minor: 43,
+        paths: &[IMAGES],
+        revert: add_placeholder_names,
+    },
+    Change {
+        minor: 25,
+        paths: &["/services", "/services/{id}"],
+        revert: add_service_networks,
+    },
 ];
 
 /// Serves a request, and reverts the changes that are newer than the client's version.
@@ -65,7 +105,10 @@ pub async fn serve(route: &Route, request: Request, next: Next<'_>) -> Result<Re
 
 fn cannot_convert(error: impl std::fmt::Display) -> ApiError {
     let message = format!("cannot convert the response to the client's API version: {error}");
-    ApiError::Cluster { message, retry: false }
+    ApiError::Cluster {
+        message,
+        retry: false,
+    }
 }
 
 fn for_each_object(value: &mut Value, change: fn(&mut Value)) {
@@ -78,7 +121,9 @@ fn for_each_object(value: &mut Value, change: fn(&mut Value)) {
 
 /// Sets each of the fields `names` that the object `value` lacks to `default`.
 fn add_missing(value: &mut Value, names: &[&str], default: &Value) {
-    let Some(fields) = value.as_object_mut() else { return };
+    let Some(fields) = value.as_object_mut() else {
+        return;
+    };
     for name in names {
         fields.entry(*name).or_insert_with(|| default.clone());
     }
@@ -104,14 +149,29 @@ fn add_unset_image_settings(image: &mut Value) {
     if config.is_null() {
         *config = json!({});
     }
-    add_missing(config, &["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "Volumes"], &Value::Null);
+    add_missing(
+        config,
+        &["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "Volumes"],
+        &Value::Null,
+    );
     add_missing(config, &["User", "WorkingDir"], &json!(""));
 }
 
 fn add_container_settings(image: &mut Value) {
-    let flags = ["AttachStderr", "AttachStdin", "AttachStdout", "OpenStdin", "StdinOnce", "Tty"];
+    let flags = [
+        "AttachStderr",
+        "AttachStdin",
+        "AttachStdout",
+        "OpenStdin",
+        "StdinOnce",
+        "Tty",
+    ];
     add_missing(&mut image["Config"], &flags, &json!(false));
-    add_missing(&mut image["Config"], &["Domainname", "Hostname", "Image"], &json!(""));
+    add_missing(
+        &mut image["Config"],
+        &["Domainname", "Hostname", "Image"],
+        &json!(""),
+    );
 }
 
 /// Describes the container that built the image as empty, as Docker does for an image from `BuildKit`.

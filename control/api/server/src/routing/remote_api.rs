@@ -6,7 +6,7 @@
 //! Every node also serves the `Node` gRPC service. The leader calls that service over a connection that the node opens.
 
 use std::convert::Infallible;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -20,6 +20,7 @@ use mesh_agent::session::RequestServer;
 use mesh_manager::forward::{API_PREFIX, ForwardError, LeaderClient};
 use mesh_manager::node_clients::{CONNECTION_WINDOW, REQUESTS_MAX, STREAM_WINDOW};
 use mesh_rpc::proto::node_server::NodeServer;
+use parking_lot::RwLock;
 use tonic::Status;
 use tower::ServiceExt;
 use tracing::Instrument;
@@ -42,7 +43,10 @@ pub struct RemoteRouters {
 impl RemoteRouters {
     pub(crate) fn new(api: &Api) -> Self {
         let node = Router::new().fallback_service(NodeServer::from_arc(api.node.clone()));
-        Self { cluster: router::for_managers(api.clone()), node }
+        Self {
+            cluster: router::for_managers(api.clone()),
+            node,
+        }
     }
 }
 
@@ -59,11 +63,11 @@ pub struct RemoteApi {
 impl RemoteApi {
     /// Sets the routers that serve requests from now on. `None` stops serving.
     pub fn set(&self, routers: Option<RemoteRouters>) {
-        *self.routers.write().unwrap_or_else(PoisonError::into_inner) = routers;
+        *self.routers.write() = routers;
     }
 
     fn routers(&self) -> Option<RemoteRouters> {
-        self.routers.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.routers.read().clone()
     }
 
     /// Returns the server that handles the leader's calls to this node. The calls arrive on a connection that this node
@@ -77,9 +81,11 @@ impl RemoteApi {
                 let span = router::request_span(&request);
                 async move {
                     Ok::<_, Infallible>(match router {
-                        Some(router) => {
-                            router.oneshot(request.map(Body::new)).instrument(span).await.into_response()
-                        }
+                        Some(router) => router
+                            .oneshot(request.map(Body::new))
+                            .instrument(span)
+                            .await
+                            .into_response(),
                         None => Status::unavailable("this node is starting: try again").into_http(),
                     })
                 }
@@ -133,8 +139,8 @@ mod tests {
     use axum::body::Bytes;
     use axum::http::StatusCode;
     use axum::routing::post;
-    use mesh_core::id::NodeId;
     use mesh_manager::node_clients::{NodeClients, NodeRequestError, RESPONSE_TIMEOUT};
+    use mesh_model::id::NodeId;
     use mesh_rpc::proto::{ContainerRequest, LogsRequest};
     use tokio::time::timeout;
 
@@ -151,8 +157,13 @@ mod tests {
             .route("/mesh.v1.Node/Logs", post(endless))
             .route("/mesh.v1.Node/Stats", post(silent))
             .route("/mesh.v1.Node/Wait", post(async || StatusCode::OK));
-        let (api, clients, id) = (RemoteApi::default(), NodeClients::default(), NodeId::from_bits(1));
-        api.set(Some(RemoteRouters { cluster: Router::new(), node }));
+        let api = RemoteApi::default();
+        let clients = NodeClients::default();
+        let id = NodeId::from_bits(1);
+        api.set(Some(RemoteRouters {
+            cluster: Router::new(),
+            node,
+        }));
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         tokio::spawn(api.request_server()(theirs));
         tokio::spawn(clients.clone().serve(id, ours));
@@ -166,12 +177,25 @@ mod tests {
             followed.push(client().logs(LogsRequest::default()).await.unwrap());
         }
         short_call().await.unwrap();
-        let unanswered = timeout(Duration::from_mins(1), client().stats(ContainerRequest::default())).await;
+        let unanswered = timeout(
+            Duration::from_mins(1),
+            client().stats(ContainerRequest::default()),
+        )
+        .await;
         let status = unanswered.unwrap().unwrap_err();
-        assert!(matches!(NodeRequestError::of(&status), Some(NodeRequestError::Timeout { .. })), "{status}");
+        assert!(
+            matches!(
+                NodeRequestError::of(&status),
+                Some(NodeRequestError::Timeout { .. })
+            ),
+            "{status}"
+        );
         followed.push(client().logs(LogsRequest::default()).await.unwrap());
         let status = short_call().await.unwrap_err();
-        assert!(matches!(NodeRequestError::of(&status), Some(NodeRequestError::Busy { .. })), "{status}");
+        assert!(
+            matches!(NodeRequestError::of(&status), Some(NodeRequestError::Busy { .. })),
+            "{status}"
+        );
         followed.pop();
         short_call().await.unwrap();
     }

@@ -203,7 +203,10 @@ impl Route {
     }
 
     pub fn standalone<T: 'static>(self, handler: impl axum::handler::Handler<T, Api>) -> Self {
-        Self { standalone: Some(boxed(handler)), ..self }
+        Self {
+            standalone: Some(boxed(handler)),
+            ..self
+        }
     }
 
     pub fn endless(self, endless: Endless) -> Self {
@@ -217,38 +220,62 @@ impl Route {
     }
 
     pub fn deployer(self, scope: Scope) -> Self {
-        Self { deployer: Some(scope), ..self }
+        Self {
+            deployer: Some(scope),
+            ..self
+        }
     }
 
     /// Lets the request body hold a whole stack.
     pub fn takes_stack(self) -> Self {
-        Self { body_max: STACK_BODY_MAX, ..self }
+        Self {
+            body_max: STACK_BODY_MAX,
+            ..self
+        }
     }
 
     /// Turns off redaction, for a response that is not JSON or never contains a confidential value.
     pub fn verbatim(self) -> Self {
-        Self { disclosure: Disclosure::Verbatim, ..self }
+        Self {
+            disclosure: Disclosure::Verbatim,
+            ..self
+        }
     }
 
     /// Records each request in the audit trail, for a route that accesses data without changing the store.
     pub fn audited(self, action: &'static str, kind: &'static str) -> Self {
-        Self { audited: Some((action, kind)), ..self }
+        Self {
+            audited: Some((action, kind)),
+            ..self
+        }
     }
 
     pub fn streams_body(self) -> Self {
-        Self { streams_body: true, ..self }
+        Self {
+            streams_body: true,
+            ..self
+        }
     }
 
     pub fn takes_platform(self) -> Self {
-        Self { takes_platform: true, ..self }
+        Self {
+            takes_platform: true,
+            ..self
+        }
     }
 
     pub fn tunnel(self) -> Self {
-        Self { is_tunnel: true, ..self.streams_body() }
+        Self {
+            is_tunnel: true,
+            ..self.streams_body()
+        }
     }
 
     pub fn repeatable_if(self, is_repeatable: fn(&[u8]) -> bool) -> Self {
-        Self { is_repeatable, ..self }
+        Self {
+            is_repeatable,
+            ..self
+        }
     }
 
     pub fn versioned(self, encode_spec: SpecEncoder) -> Self {
@@ -273,7 +300,11 @@ impl Route {
         };
         let rest = path.strip_prefix(before)?;
         let (name, after) = pattern.split_once('}')?;
-        let value = if name.starts_with('*') { rest.strip_suffix(after)? } else { rest.split('/').next()? };
+        let value = if name.starts_with('*') {
+            rest.strip_suffix(after)?
+        } else {
+            rest.split('/').next()?
+        };
         (!value.is_empty() && is_end(rest.strip_prefix(value)?.strip_prefix(after)?)).then_some(value)
     }
 }

@@ -35,7 +35,13 @@ struct RouterState {
 impl RouterState {
     fn new(api: Api) -> Arc<Self> {
         let (large_bodies, streams, redactions, tunnels) = Default::default();
-        Arc::new(Self { api, large_bodies, streams, redactions, tunnels })
+        Arc::new(Self {
+            api,
+            large_bodies,
+            streams,
+            redactions,
+            tunnels,
+        })
     }
 }
 
@@ -69,7 +75,13 @@ async fn serve_client(
     Extension(credential): Extension<Credential>,
     mut request: Request,
 ) -> Response {
-    let RouterState { api, large_bodies, streams, redactions, tunnels } = &*state;
+    let RouterState {
+        api,
+        large_bodies,
+        streams,
+        redactions,
+        tunnels,
+    } = &*state;
     if let Err(error) = strip_version(&mut request) {
         discard_body(request.into_body()).await;
         return system::add_headers(error.into_response());
@@ -77,17 +89,25 @@ async fn serve_client(
     let route = find_route(&mut request);
     // The stages are listed from last to first.
     let next = Next::new(|request| dispatch(api.clone(), route, request));
-    let next = if route.takes_platform { Next::new(|request| platform::check(request, next)) } else { next };
+    let next = if route.takes_platform {
+        Next::new(|request| platform::check(request, next))
+    } else {
+        next
+    };
     let next = Next::new(|request| older_versions::serve(route, request, next));
     let next = if route.streams_body {
         next
     } else {
         Next::new(|request| read_body(large_bodies, route.body_max, request, next))
     };
-    let next = Next::new(|request| pass_to_engine(&api.node.docker, route.engine, request, next));
+    let next = Next::new(|request| pass_to_engine(&api.docker, route.engine, request, next));
     let next = Next::new(|request| data_access::serve(api, tunnels, route, request, next));
     let next = Next::new(|request| limit_streams(streams, route, request, next));
-    let next = if route.is_tunnel { Next::new(|request| exec_relay::tunnel(request, next)) } else { next };
+    let next = if route.is_tunnel {
+        Next::new(|request| exec_relay::tunnel(request, next))
+    } else {
+        next
+    };
     let next = Next::new(|request| authorize(&*api.cluster, redactions, route, credential, request, next));
     system::add_headers(media_types::negotiate(route, request, next).await)
 }
@@ -114,7 +134,7 @@ async fn dispatch(api: Api, route: &'static Route, request: Request) -> Result<R
         ServedBy::Leader => forward::to_leader(api, route, request).await,
         ServedBy::TaskNode(operation) => {
             let name = RawPath::decode(request.extensions())?;
-            match standalone::find(&api.node.docker, &name).await? {
+            match standalone::find(&api.docker, &name).await? {
                 Some(container) => Ok(task_node::serve_standalone(api, route, container, request).await),
                 None => task_node::route_to_task_node(api, operation, &route.handler, request).await,
             }
@@ -144,7 +164,9 @@ fn strip_version(request: &mut Request) -> Result<(), ApiError> {
     let asked = request.uri().clone();
     if let Some((version, path)) = split_version(asked.path()) {
         check_version(version)?;
-        request.extensions_mut().insert(ClientVersion(version_number(version)));
+        request
+            .extensions_mut()
+            .insert(ClientVersion(version_number(version)));
         let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
         if let Ok(uri) = format!("{path}{query}").parse() {
             *request.uri_mut() = uri;

@@ -8,7 +8,7 @@
 use std::sync::LazyLock;
 
 use axum::http::Method;
-use mesh_core::id::{ConfigKind, SecretKind};
+use mesh_model::id::{ConfigKind, SecretKind};
 
 use super::exec_relay;
 use super::route::Access::{Discovery, Viewer};
@@ -24,7 +24,7 @@ use crate::docker::engine::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
     PruneContainers, PruneNetworks,
 };
-use crate::docker::objects::{nodes, secrets_and_configs, services, stack_images, stacks, tasks};
+use crate::docker::objects::{nodes, secrets_and_configs, services, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{
     built_images, disk_usage, events, image_list, images, networks, prune, registries, system, unsupported,
@@ -34,6 +34,7 @@ use crate::observe::{
     capture, diagnostics, dns, explain, flows, metrics, notifications, paths, policy, rollout, routes,
     status, traffic, usage, watch,
 };
+use crate::stacks;
 
 const GET: Method = Method::GET;
 const HEAD: Method = Method::HEAD;
@@ -218,9 +219,12 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/backups/snapshots", backups::restore::snapshots_in, ThisNode),
     Route::new(POST, "/mesh/v1/backups/volumes/{name}/restore", backups::restore::volume, Leader)
         .repeatable_if(|_| false).audited("restore", "volume"),
+    Route::new(POST, "/mesh/v1/backups/directories/restore", backups::restore::directory, Leader)
+        .repeatable_if(|_| false).audited("restore", "volume"),
     Route::new(POST, "/mesh/v1/backups/restore", backups::restore::cluster, ThisNode).audited("restore", "cluster"),
     Route::new(POST, "/mesh/v1/backups/confirm", backups::restore::confirm, Leader),
     Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader).open_to(Viewer).verbatim(),
+    Route::new(DELETE, "/mesh/v1/volumes/{name}", volumes::cluster::remove, Leader).audited("remove", "volume"),
     Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/use", volumes::cluster::use_copy, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/share", volumes::cluster::share, Leader),
@@ -241,9 +245,9 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .repeatable_if(|_| false),
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stacks::rollback, Leader).deployer(OwnStack)
         .repeatable_if(|_| false),
-    Route::new(GET, "/mesh/v1/stacks/{name}/images", stack_images::list, Leader).deployer(OwnStack),
-    Route::new(POST, "/mesh/v1/stacks/{name}/images", stack_images::upload, Leader).streams_body().deployer(OwnStack),
-    Route::new(GET, "/mesh/v1/stacks/{name}/sole-copies", stack_images::sole_copies, Leader).deployer(OwnStack),
+    Route::new(GET, "/mesh/v1/stacks/{name}/images", stacks::images::list, Leader).deployer(OwnStack),
+    Route::new(POST, "/mesh/v1/stacks/{name}/images", stacks::images::upload, Leader).streams_body().deployer(OwnStack),
+    Route::new(GET, "/mesh/v1/stacks/{name}/sole-copies", stacks::images::sole_copies, Leader).deployer(OwnStack),
     Route::new(GET, "/mesh/v1/stacks/{name}/logs", service_logs::of_stack, Leader).endless(FOLLOW)
         .open_to(Viewer).verbatim().deployer(OwnStack),
     Route::new(POST, "/mesh/v1/containers/{id}/port-forward", port_forward::open, TaskNode(Running)).engine(Never)
@@ -273,7 +277,9 @@ static UNKNOWN: LazyLock<Route> = LazyLock::new(|| Route::new(ANY, "/**", unsupp
 /// Returns the route that matches a request, together with the value of the route's path parameter. `path` must not
 /// start with an API version.
 pub fn find<'a>(method: &Method, path: &'a str) -> (&'static Route, &'a str) {
-    let found = ROUTES.iter().find_map(|route| Some((route, route.matches(method, path)?)));
+    let found = ROUTES
+        .iter()
+        .find_map(|route| Some((route, route.matches(method, path)?)));
     found.unwrap_or((&UNKNOWN, ""))
 }
 
@@ -284,9 +290,21 @@ mod tests {
     #[test]
     fn no_route_is_shadowed_by_an_earlier_one() {
         for route in ROUTES.iter() {
-            let path = route.path.replace("{id}", "x").replace("{name}", "x").replace("{*name}", "x/y");
-            let (found, _) = find(route.method.as_ref().unwrap_or(&Method::PATCH), &path.replace("/**", ""));
-            assert!(std::ptr::eq(found, route), "{} is shadowed by {}", route.path, found.path);
+            let path = route
+                .path
+                .replace("{id}", "x")
+                .replace("{name}", "x")
+                .replace("{*name}", "x/y");
+            let (found, _) = find(
+                route.method.as_ref().unwrap_or(&Method::PATCH),
+                &path.replace("/**", ""),
+            );
+            assert!(
+                std::ptr::eq(found, route),
+                "{} is shadowed by {}",
+                route.path,
+                found.path
+            );
         }
     }
 
@@ -295,7 +313,12 @@ mod tests {
         for (method, path, pattern, parameter) in [
             (GET, "/services/web", "/services/{id}", "web"),
             (HEAD, "/_ping", "/_ping", ""),
-            (GET, "/images/a/json/b:1/json", "/images/{*name}/json", "a/json/b:1"),
+            (
+                GET,
+                "/images/a/json/b:1/json",
+                "/images/{*name}/json",
+                "a/json/b:1",
+            ),
             (DELETE, "/images/json", "/images/{*name}", "json"),
             (POST, "/containers/a/attach/ws", "/containers/{id}/**", "a"),
             (POST, "/build", "/build/**", ""),
@@ -366,7 +389,11 @@ mod tests {
             (GET, "/exec/e/json", Exec, "e"),
         ] {
             let (route, found) = find(&method, path);
-            assert_eq!((route.served_by, found), (TaskNode(operation), parameter), "{method} {path}");
+            assert_eq!(
+                (route.served_by, found),
+                (TaskNode(operation), parameter),
+                "{method} {path}"
+            );
         }
     }
 
@@ -380,7 +407,11 @@ mod tests {
             ("/services/web/update", "{}", true),
             ("/networks/create", r#"{"Name":"app"}"#, true),
         ] {
-            assert_eq!((find(&POST, path).0.is_repeatable)(body.as_bytes()), is_repeatable, "{path} {body}");
+            assert_eq!(
+                (find(&POST, path).0.is_repeatable)(body.as_bytes()),
+                is_repeatable,
+                "{path} {body}"
+            );
         }
     }
 }

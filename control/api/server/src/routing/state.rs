@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::FromRef;
+use mesh_node_service::NodeService;
 use tokio::sync::watch;
 
 use crate::admin::{AdminApi, AdminBackend};
@@ -10,11 +11,6 @@ use crate::backend::Backend;
 use crate::backups::BackupApi;
 use crate::cluster::{ClusterApi, ClusterBackend};
 use crate::docker::DockerApi;
-use crate::docker::containers::debug;
-use crate::docker::containers::exec_sessions::ExecSessions;
-use crate::http::shares::Shares;
-use crate::http::transfer::Uploads;
-use crate::node_service::NodeService;
 use crate::observe::ObserveApi;
 
 /// The state of the routers. A handler extracts only its own part, such as `State<ClusterApi>`. Clones share the state.
@@ -23,49 +19,64 @@ pub struct Api {
     pub(super) cluster: Arc<dyn ClusterBackend>,
     pub(super) closing: watch::Receiver<bool>,
     pub(super) node: Arc<NodeService>,
+    pub(super) docker: DockerApi,
+    observe: ObserveApi,
     admin: Arc<dyn AdminBackend>,
 }
 
 impl Api {
     /// Creates the state. `closing` must become `true` when the server shuts down.
     pub fn new(backend: Arc<impl Backend>, closing: watch::Receiver<bool>) -> Self {
+        let node = NodeService::new(backend.clone(), closing.clone());
         let docker = DockerApi {
             cluster: backend.clone(),
             backend: backend.clone(),
             closing: closing.clone(),
-            exec_sessions: ExecSessions::default(),
-            debug_containers: Shares::new(debug::CONTAINERS_MAX),
-            image_uploads: Uploads::default(),
-            file_uploads: Uploads::default(),
+            node: node.clone(),
         };
-        let observe =
-            ObserveApi { cluster: backend.clone(), backend: backend.clone(), closing: closing.clone() };
-        let node = Arc::new(NodeService { docker, observe });
-        Self { cluster: backend.clone(), closing, node, admin: backend }
+        let observe = ObserveApi {
+            cluster: backend.clone(),
+            backend: backend.clone(),
+            closing: closing.clone(),
+        };
+        Self {
+            cluster: backend.clone(),
+            closing,
+            node: Arc::new(node),
+            docker,
+            observe,
+            admin: backend,
+        }
     }
 }
 
 impl FromRef<Api> for ClusterApi {
     fn from_ref(api: &Api) -> Self {
-        Self { cluster: api.cluster.clone(), closing: api.closing.clone() }
+        Self {
+            cluster: api.cluster.clone(),
+            closing: api.closing.clone(),
+        }
     }
 }
 
 impl FromRef<Api> for AdminApi {
     fn from_ref(api: &Api) -> Self {
-        Self { cluster: api.cluster.clone(), backend: api.admin.clone() }
+        Self {
+            cluster: api.cluster.clone(),
+            backend: api.admin.clone(),
+        }
     }
 }
 
 impl FromRef<Api> for DockerApi {
     fn from_ref(api: &Api) -> Self {
-        api.node.docker.clone()
+        api.docker.clone()
     }
 }
 
 impl FromRef<Api> for ObserveApi {
     fn from_ref(api: &Api) -> Self {
-        api.node.observe.clone()
+        api.observe.clone()
     }
 }
 

@@ -6,12 +6,12 @@ use axum::extract::Request;
 use axum::http::header::CONNECTION;
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
+use mesh_shares::Owner;
+use mesh_shares::Shares;
 
 use super::route::Route;
 use crate::error::ApiError;
 use crate::http::next::Next;
-use crate::http::owner::Owner;
-use crate::http::shares::Shares;
 
 /// Maximum number of concurrent connections to each socket, and of the users with each role.
 pub const CONNECTIONS_MAX: usize = 512;
@@ -45,13 +45,19 @@ pub async fn limit_streams(
             "too many event, log, stats or exec streams are open on this node ({owner} has used up its share of \
              {STREAMS_MAX}): close some and try again"
         );
-        return ([(CONNECTION, "close")], ApiError::Cluster { message, retry: true }).into_response();
+        return (
+            [(CONNECTION, "close")],
+            ApiError::Cluster { message, retry: true },
+        )
+            .into_response();
     };
     let holding = move |error| {
         let _held = &permit;
         error
     };
-    next.run(request).await.map(|body| Body::new(body.map_err(holding)))
+    next.run(request)
+        .await
+        .map(|body| Body::new(body.map_err(holding)))
 }
 
 #[cfg(test)]
@@ -62,8 +68,16 @@ mod tests {
     async fn short_requests_succeed_when_limit_on_streaming_requests_is_reached() {
         let streams = Streams::default();
         let send = async |target: &str| {
-            let method = if target.ends_with("/wait") || target.ends_with("/start") { "POST" } else { "GET" };
-            let request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
+            let method = if target.ends_with("/wait") || target.ends_with("/start") {
+                "POST"
+            } else {
+                "GET"
+            };
+            let request = Request::builder()
+                .method(method)
+                .uri(target)
+                .body(Body::empty())
+                .unwrap();
             let (route, _) = crate::routing::routes::find(request.method(), request.uri().path());
             limit_streams(&streams, route, request, Next::new(|_| async { "response" })).await
         };
@@ -80,11 +94,19 @@ mod tests {
         ] {
             let refused = send(target).await;
             assert_eq!(
-                (refused.status().as_u16(), refused.headers()[CONNECTION].as_bytes()),
+                (
+                    refused.status().as_u16(),
+                    refused.headers()[CONNECTION].as_bytes()
+                ),
                 (503, &b"close"[..])
             );
         }
-        for target in ["/nodes", "/services/events", "/containers/a/stats?stream=0", "/services/a/logs"] {
+        for target in [
+            "/nodes",
+            "/services/events",
+            "/containers/a/stats?stream=0",
+            "/services/a/logs",
+        ] {
             assert!(send(target).await.status().is_success(), "{target}");
         }
         assert!(open.pop().unwrap().status().is_success());

@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
@@ -16,7 +16,10 @@ use axum::response::IntoResponse;
 use futures_util::StreamExt;
 use mesh_identity::{UserAuthority, fingerprint};
 use mesh_rpc::listener::{LimitedStream, UnauthenticatedQuota, accept_limited, lift_byte_limit};
+use mesh_shares::{Permit, Shares};
+use mesh_watch::ReplicatedStore;
 use nix::sys::socket::{setsockopt, sockopt};
+use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -29,10 +32,8 @@ use super::route::Access;
 use super::router;
 use super::state::Api;
 use super::streams::CONNECTIONS_MAX;
-use crate::cluster::store::ReplicatedStore;
 use crate::error::ApiError;
 use crate::http::response::closed;
-use crate::http::shares::{Permit, Shares};
 use crate::http::{Credential, next_connection, serve_connection};
 
 /// Maximum number of connections whose client has not been authenticated.
@@ -96,14 +97,24 @@ struct Session {
 /// Serves the API on `listener` until the API server shuts down.
 pub(crate) async fn serve(api: Api, listener: TlsListener) {
     let TlsListener { socket, mut names } = listener;
-    let bound = socket.local_addr().ok().map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified());
+    let bound = socket
+        .local_addr()
+        .ok()
+        .map(|addr| addr.ip())
+        .filter(|ip| !ip.is_unspecified());
     names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     names.extend(bound.map(|ip| ip.to_string()));
     let [viewers, admins] = [(); 2].map(|()| RoleServer {
         router: router::for_clients(api.clone()),
         permits: Shares::new(CONNECTIONS_MAX),
     });
-    let server = Arc::new(Server { api: api.clone(), names, acceptor: Mutex::default(), viewers, admins });
+    let server = Arc::new(Server {
+        api: api.clone(),
+        names,
+        acceptor: Mutex::default(),
+        viewers,
+        admins,
+    });
     let quota = UnauthenticatedQuota::new(UNAUTHENTICATED_MAX);
     let open = watch::Sender::new(());
     loop {
@@ -135,17 +146,28 @@ impl Server {
         shutdown: watch::Receiver<()>,
     ) -> Option<Session> {
         let handshake = self.handshake(stream).await;
-        let stream =
-            handshake.inspect_err(|error| tracing::info!(%addr, %error, "API TLS handshake failed")).ok()?;
+        let stream = handshake
+            .inspect_err(|error| tracing::info!(%addr, %error, "API TLS handshake failed"))
+            .ok()?;
         let fingerprint = fingerprint(stream.get_ref().1.peer_certificates()?.first()?);
         match self.admit(fingerprint).await {
-            Ok((router, permit)) => Some(Session { stream, fingerprint, router, permit }),
+            Ok((router, permit)) => Some(Session {
+                stream,
+                fingerprint,
+                router,
+                permit,
+            }),
             Err(error) => {
                 tracing::info!(%addr, %error, "rejected an API client");
                 let (status, message) = (error.status(), error.to_string());
                 let reject = service_fn(move |_: Request| {
-                    let error = ApiError::Refused { status, message: message.clone() };
-                    std::future::ready(Ok::<_, Infallible>(([(CONNECTION, "close")], error).into_response()))
+                    let error = ApiError::Refused {
+                        status,
+                        message: message.clone(),
+                    };
+                    std::future::ready(Ok::<_, Infallible>(
+                        ([(CONNECTION, "close")], error).into_response(),
+                    ))
                 });
                 serve_connection(stream, reject, shutdown).await;
                 None
@@ -172,16 +194,21 @@ impl Server {
         let mut names = self.names.clone();
         names.extend(node.addr.map(|addr| addr.to_string()));
         names.extend(Some(node.hostname).filter(|name| is_server_name(name)));
-        let mut cache = self.acceptor.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(cached) =
-            cache.as_ref().filter(|cached| cached.root == users.root && cached.names == names)
+        let mut cache = self.acceptor.lock();
+        if let Some(cached) = cache
+            .as_ref()
+            .filter(|cached| cached.root == users.root && cached.names == names)
         {
             return Ok(cached.acceptor.clone());
         }
         let config =
             UserAuthority::load(users).and_then(|ca| ca.server_config(names.clone(), SystemTime::now()));
         let acceptor = TlsAcceptor::from(Arc::new(config.map_err(io::Error::other)?));
-        *cache = Some(CachedAcceptor { root: users.root.clone(), names, acceptor: acceptor.clone() });
+        *cache = Some(CachedAcceptor {
+            root: users.root.clone(),
+            names,
+            acceptor: acceptor.clone(),
+        });
         Ok(acceptor)
     }
 
@@ -189,7 +216,11 @@ impl Server {
     /// user has used up its share of that role's connections.
     async fn admit(&self, fingerprint: [u8; 32]) -> Result<(Router, Permit), ApiError> {
         let identity = authenticate(&*self.api.cluster, Credential::Certificate(fingerprint)).await?;
-        let role = if identity.access == Access::Admin { &self.admins } else { &self.viewers };
+        let role = if identity.access == Access::Admin {
+            &self.admins
+        } else {
+            &self.viewers
+        };
         let owner = identity.owner().unwrap_or_default();
         let permit = role.permits.try_take(&owner).ok_or_else(|| ApiError::Cluster {
             message: format!(
@@ -214,12 +245,21 @@ impl Session {
     /// TLS stream, and can close it even after an HTTP upgrade (as for `exec`) has moved the pipe to another tokio
     /// task.
     async fn serve(self, api: &Api, shutdown: watch::Receiver<()>) {
-        let Self { mut stream, fingerprint, router, permit } = self;
+        let Self {
+            mut stream,
+            fingerprint,
+            router,
+            permit,
+        } = self;
         lift_byte_limit(&mut stream);
-        let Ok(replicated) = api.cluster.manager() else { return };
+        let Ok(replicated) = api.cluster.manager() else {
+            return;
+        };
         let (inner, outer) = tokio::io::duplex(BUFFER_BYTES);
         let service = router.map_request(move |mut request: Request| {
-            request.extensions_mut().insert(Credential::Certificate(fingerprint));
+            request
+                .extensions_mut()
+                .insert(Credential::Certificate(fingerprint));
             request
         });
         tokio::select! {

@@ -10,7 +10,7 @@ use axum::{Extension, Json, Router};
 use futures_util::StreamExt;
 use mesh_agent::samples;
 use mesh_agent::tasks::launch;
-use mesh_core::object::Task;
+use mesh_model::object::Task;
 use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -59,11 +59,35 @@ async fn cluster() -> Client {
     for path in ["/secrets/create", "/configs/create"] {
         client.post(path, r#"{"Name":"web","Data":"aHVudGVyMg=="}"#).await;
     }
-    client.post("/networks/create", r#"{"Name":"web","Driver":"overlay"}"#).await;
-    client.post("/volumes/create", &json!({"Name": "web", "DriverOpts": options}).to_string()).await;
-    let spec = Arc::new(client.replicated.store().service_by_name("web").unwrap().spec.task.clone());
-    let task = client.add_task(Task { id: task_id("abc"), spec, ..samples::task(1, 1) });
-    start(&runtime, launch::launch(&task, &samples::node(), &samples::set()).unwrap()).await;
+    client
+        .post("/networks/create", r#"{"Name":"web","Driver":"overlay"}"#)
+        .await;
+    client
+        .post(
+            "/volumes/create",
+            &json!({"Name": "web", "DriverOpts": options}).to_string(),
+        )
+        .await;
+    let spec = Arc::new(
+        client
+            .replicated
+            .store()
+            .service_by_name("web")
+            .unwrap()
+            .spec
+            .task
+            .clone(),
+    );
+    let task = client.add_task(Task {
+        id: task_id("abc"),
+        spec,
+        ..samples::task(1, 1)
+    });
+    start(
+        &runtime,
+        launch::launch(&task, &samples::node(), &samples::set()).unwrap(),
+    )
+    .await;
     client
 }
 
@@ -76,7 +100,11 @@ fn calls() -> Vec<(&'static Route, String)> {
             "nodes" => "n1".to_owned(),
             _ => "web".to_owned(),
         };
-        let path = route.path.replace("{id}", &name).replace("{name}", &name).replace("{*name}", &name);
+        let path = route
+            .path
+            .replace("{id}", &name)
+            .replace("{name}", &name)
+            .replace("{*name}", &name);
         let path = path.replace("/**", "/other/other/other");
         for method in ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH"] {
             if route.matches(&method.parse().unwrap(), &path).is_some() {
@@ -112,14 +140,28 @@ async fn walk(client: &Client, allowed: &[&str], send: impl AsyncFn(&str) -> Res
         let response = send(&call).await;
         let status = response.status();
         if status != StatusCode::FORBIDDEN {
-            assert!(call.starts_with("GET ") || call.starts_with("HEAD "), "{call}: {status}");
-            assert_ne!(status, StatusCode::INTERNAL_SERVER_ERROR, "{call}: {}", text(response).await);
+            assert!(
+                call.starts_with("GET ") || call.starts_with("HEAD "),
+                "{call}: {status}"
+            );
+            assert_ne!(
+                status,
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "{call}: {}",
+                text(response).await
+            );
             served.insert(route.path);
         }
         let body = beginning(route, response).await;
-        assert!(!CONFIDENTIAL.iter().any(|value| body.contains(value)), "{call}: {body}");
+        assert!(
+            !CONFIDENTIAL.iter().any(|value| body.contains(value)),
+            "{call}: {body}"
+        );
     }
-    assert_eq!(served, allowed.iter().flat_map(|paths| paths.split(' ')).collect());
+    assert_eq!(
+        served,
+        allowed.iter().flat_map(|paths| paths.split(' ')).collect()
+    );
     assert_eq!(client.replicated.store().index(), index);
 }
 
@@ -130,23 +172,37 @@ fn discovery(client: &Client) -> Router {
 #[tokio::test]
 async fn viewer_is_read_only_and_sees_no_confidential_values() {
     let client = cluster().await;
-    let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
-    walk(&client, &[DISCOVERY, VIEWER], async |call| viewer.send(addr, request(call, "{}")).await.unwrap())
-        .await;
+    let (addr, viewer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ann", "viewer").await,
+    );
+    walk(&client, &[DISCOVERY, VIEWER], async |call| {
+        viewer.send(addr, request(call, "{}")).await.unwrap()
+    })
+    .await;
 }
 
 /// The objects of [`cluster`] are not in the deployer's stack.
 #[tokio::test]
 async fn deployer_is_denied_every_route_outside_its_stack() {
     let client = cluster().await;
-    let (addr, deployer) = (listen(&client).await, TestUser::add(&client, "ci", "deployer").await);
+    let (addr, deployer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ci", "deployer").await,
+    );
     let send = async |call: &str| deployer.send(addr, request(call, "{}")).await.unwrap();
-    walk(&client, &["/_ping /version /nodes /networks /services /tasks /mesh/v1/convergence"], &send).await;
+    walk(
+        &client,
+        &["/_ping /version /nodes /networks /services /tasks /mesh/v1/convergence"],
+        &send,
+    )
+    .await;
     for list in ["/services", "/tasks", "/services?filters=%7B%7D&filters=%7B%7D"] {
         assert_eq!(text(send(&format!("GET {list}")).await).await, "[]");
     }
-    let writes =
-        ROUTES.iter().filter(|it| it.deployer.is_some() && it.method != Some(axum::http::Method::GET));
+    let writes = ROUTES
+        .iter()
+        .filter(|it| it.deployer.is_some() && it.method != Some(axum::http::Method::GET));
     let verbs: Vec<_> = writes.filter_map(|it| it.path.rsplit('/').next()).collect();
     assert_eq!(verbs, ["plan", "deploy", "rollback", "images", "run", "promote"]);
 }
@@ -154,45 +210,70 @@ async fn deployer_is_denied_every_route_outside_its_stack() {
 #[tokio::test]
 async fn viewer_cannot_make_a_task_resolve_external_names() {
     let client = cluster().await;
-    let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
-    for (target, is_denied) in [("evil.example:443", true), ("db:443", false), ("192.0.2.1:443", false)] {
+    let (addr, viewer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ann", "viewer").await,
+    );
+    for (target, is_denied) in [
+        ("evil.example:443", true),
+        ("db:443", false),
+        ("192.0.2.1:443", false),
+    ] {
         let call = request(&format!("GET /mesh/v1/explain?source=web&target={target}"), "");
-        assert_eq!(viewer.send(addr, call).await.unwrap().status() == 403, is_denied, "{target}");
+        assert_eq!(
+            viewer.send(addr, call).await.unwrap().status() == 403,
+            is_denied,
+            "{target}"
+        );
     }
 }
 
 #[tokio::test]
 async fn discovery_socket_only_lists_and_inspects() {
     let client = cluster().await;
-    walk(&client, &[DISCOVERY], async |call| discovery(&client).oneshot(request(call, "{}")).await.unwrap())
-        .await;
+    walk(&client, &[DISCOVERY], async |call| {
+        discovery(&client).oneshot(request(call, "{}")).await.unwrap()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn revoked_admin_is_denied_every_route() {
     let client = cluster().await;
-    let (addr, admin) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);
+    let (addr, admin) = (
+        listen(&client).await,
+        TestUser::add(&client, "ann", "admin").await,
+    );
     TestUser::add(&client, "bob", "admin").await;
     client.ask("DELETE", "/mesh/v1/users/ann", "").await;
     // A new user with the same name must not make the old certificate valid again.
     TestUser::add(&client, "ann", "admin").await;
-    walk(&client, &[], async |call| admin.send(addr, request(call, "{}")).await.unwrap()).await;
+    walk(&client, &[], async |call| {
+        admin.send(addr, request(call, "{}")).await.unwrap()
+    })
+    .await;
     // Bypass the listener's check, like a request on a connection that was opened before the revocation.
     let certificate = mesh_identity::certificate_from_pem(&admin.certificate).unwrap();
     let credential = Credential::Certificate(mesh_identity::fingerprint(&certificate));
     let router = router::for_clients(client.api.clone()).layer(Extension(credential));
-    walk(&client, &[], async |call| router.clone().oneshot(request(call, "{}")).await.unwrap()).await;
+    walk(&client, &[], async |call| {
+        router.clone().oneshot(request(call, "{}")).await.unwrap()
+    })
+    .await;
 }
 
 /// Returns the paths of the values in `full` that are missing or different in `shown`. The paths omit array indices.
 fn hidden(path: &str, full: &Value, shown: &Value) -> Vec<String> {
     match full {
-        Value::Object(fields) if shown.is_object() => {
-            fields.iter().flat_map(|(key, it)| hidden(&format!("{path}/{key}"), it, &shown[key])).collect()
-        }
-        Value::Array(items) => {
-            items.iter().enumerate().flat_map(|(at, it)| hidden(path, it, &shown[at])).collect()
-        }
+        Value::Object(fields) if shown.is_object() => fields
+            .iter()
+            .flat_map(|(key, it)| hidden(&format!("{path}/{key}"), it, &shown[key]))
+            .collect(),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(at, it)| hidden(path, it, &shown[at]))
+            .collect(),
         _ if full == shown => Vec::new(),
         _ => vec![path.to_owned()],
     }
@@ -202,19 +283,28 @@ fn hidden(path: &str, full: &Value, shown: &Value) -> Vec<String> {
 async fn redaction_hides_only_confidential_fields() {
     let client = cluster().await;
     let addr = listen(&client).await;
-    let (admin, viewer) =
-        (TestUser::add(&client, "ann", "admin").await, TestUser::add(&client, "bob", "viewer").await);
+    let (admin, viewer) = (
+        TestUser::add(&client, "ann", "admin").await,
+        TestUser::add(&client, "bob", "viewer").await,
+    );
     let mut fields = BTreeSet::new();
     let paths = "/services /tasks /nodes /networks /swarm /configs /secrets /volumes /containers/json \
                  /containers/abc/json /info";
     for path in paths.split(' ') {
         let get = async |user: &TestUser| {
-            let response = user.send(addr, request(&format!("GET {path}"), "")).await.unwrap();
+            let response = user
+                .send(addr, request(&format!("GET {path}"), ""))
+                .await
+                .unwrap();
             assert_eq!(response.status(), StatusCode::OK, "{path}");
             serde_json::from_str::<Value>(&text(response).await).unwrap()
         };
         let pointers = hidden("", &get(&admin).await, &get(&viewer).await);
-        fields.extend(pointers.iter().map(|pointer| pointer.rsplit('/').next().unwrap().to_owned()));
+        fields.extend(
+            pointers
+                .iter()
+                .map(|pointer| pointer.rsplit('/').next().unwrap().to_owned()),
+        );
     }
     // Ignore the fields whose values can change between the two requests.
     fields.retain(|field| !["SystemTime", "Status"].contains(&field.as_str()));
@@ -231,18 +321,33 @@ async fn denied_requests_never_reach_docker_engine() {
         Json(json!({"Id": "mine", "Name": "/mine", "Config": {"Env": ["PASSWORD=hunter2"]}}))
     };
     serve(&client, Router::new().fallback(container));
-    let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
+    let (addr, viewer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ann", "viewer").await,
+    );
     let denied = calls().into_iter().filter(|(route, _)| {
         route.method != Some(axum::http::Method::GET)
-            || ![DISCOVERY, VIEWER].iter().any(|paths| paths.split(' ').any(|path| path == route.path))
+            || ![DISCOVERY, VIEWER]
+                .iter()
+                .any(|paths| paths.split(' ').any(|path| path == route.path))
     });
     let details = ["details=1", "details=1&details=0", "%64etails=true"];
     let details = details.map(|query| format!("GET /containers/mine/logs?{query}"));
     for call in denied.map(|(_, call)| call).chain(details) {
-        assert_eq!(viewer.send(addr, request(&call, "{}")).await.unwrap().status(), 403, "{call}");
+        assert_eq!(
+            viewer.send(addr, request(&call, "{}")).await.unwrap().status(),
+            403,
+            "{call}"
+        );
     }
     assert_eq!(requests.load(Ordering::SeqCst), 0);
-    let inspected = text(viewer.send(addr, request("GET /containers/mine/json", "")).await.unwrap()).await;
+    let inspected = text(
+        viewer
+            .send(addr, request("GET /containers/mine/json", ""))
+            .await
+            .unwrap(),
+    )
+    .await;
     assert!(inspected.contains("PASSWORD=<redacted>"), "{inspected}");
 }
 
@@ -250,7 +355,10 @@ async fn denied_requests_never_reach_docker_engine() {
 async fn discovery_client_cannot_guess_exec_commands() {
     let filters = super::engine::escape(r#"{"event":["health_status","exec_start: mysql -pA"]}"#);
     let call = request(&format!("GET /events?filters={filters}"), "");
-    assert_eq!(discovery(&cluster().await).oneshot(call).await.unwrap().status(), 403);
+    assert_eq!(
+        discovery(&cluster().await).oneshot(call).await.unwrap().status(),
+        403
+    );
 }
 
 #[tokio::test]
@@ -258,9 +366,11 @@ async fn requests_wait_while_too_many_redacted_responses_are_unread() {
     let (router, mut unread) = (discovery(&cluster().await), Vec::new());
     let list_as = |name: &str| {
         let mut request = request("GET /services", "");
-        request.extensions_mut().insert(crate::http::owner::Owner::new(name));
+        request.extensions_mut().insert(mesh_shares::Owner::new(name));
         // The client's own value of the header must be ignored.
-        request.headers_mut().insert("mesh-owner", "task b".parse().unwrap());
+        request
+            .headers_mut()
+            .insert("mesh-owner", "task b".parse().unwrap());
         router.clone().oneshot(request)
     };
     let list = || list_as("task a");
@@ -268,7 +378,11 @@ async fn requests_wait_while_too_many_redacted_responses_are_unread() {
         unread.push(list().await.unwrap());
     }
     assert_eq!(list_as("task b").await.unwrap().status(), 200);
-    assert!(tokio::time::timeout(std::time::Duration::from_millis(200), list()).await.is_err());
+    assert!(
+        tokio::time::timeout(std::time::Duration::from_millis(200), list())
+            .await
+            .is_err()
+    );
     unread.pop();
     assert_eq!(list().await.unwrap().status(), 200);
 }

@@ -6,7 +6,7 @@ use axum::http::{Request, StatusCode};
 use axum::routing::get;
 use futures_util::StreamExt;
 use mesh_api::percent_encode;
-use mesh_core::image::architecture;
+use mesh_model::image::architecture;
 use serde_json::{Value, json};
 
 use super::docker_node;
@@ -21,10 +21,17 @@ fn keys(object: &Value) -> Vec<&str> {
 async fn disk_usage_has_fields_of_requested_version() {
     let client = Client::new(Membership::Outside);
     let volume = client.post("/volumes/create", r#"{"Name": "data"}"#).await;
-    std::fs::write(format!("{}/file", volume["Mountpoint"].as_str().unwrap()), [1; 8192]).unwrap();
+    std::fs::write(
+        format!("{}/file", volume["Mountpoint"].as_str().unwrap()),
+        [1; 8192],
+    )
+    .unwrap();
 
     let older = client.get("/v1.51/system/df").await;
-    assert_eq!(keys(&older), ["BuildCache", "Containers", "Images", "LayersSize", "Volumes"]);
+    assert_eq!(
+        keys(&older),
+        ["BuildCache", "Containers", "Images", "LayersSize", "Volumes"]
+    );
     let size = &older["Volumes"][0]["UsageData"]["Size"];
     assert!(size.as_u64().unwrap() >= 8192, "{size}");
 
@@ -34,17 +41,32 @@ async fn disk_usage_has_fields_of_requested_version() {
     assert_eq!(brief["VolumeUsage"], summary);
 
     let verbose = client.get("/v1.53/system/df?verbose=1").await;
-    assert_eq!(keys(&verbose), ["BuildCacheUsage", "ContainerUsage", "ImageUsage", "VolumeUsage"]);
+    assert_eq!(
+        keys(&verbose),
+        ["BuildCacheUsage", "ContainerUsage", "ImageUsage", "VolumeUsage"]
+    );
     assert_eq!(verbose["VolumeUsage"]["Items"], older["Volumes"]);
-    assert_eq!(client.refusal("GET", "/system/df?type=volume&type=other", "").await.0, 400);
+    assert_eq!(
+        client
+            .refusal("GET", "/system/df?type=volume&type=other", "")
+            .await
+            .0,
+        400
+    );
 }
 
 #[tokio::test]
 async fn named_volumes_are_kept_by_default_in_every_version() {
     let client = Client::new(Membership::Outside);
     client.post("/volumes/create", r#"{"Name": "data"}"#).await;
-    assert_eq!(client.post("/v1.42/volumes/prune", "").await["VolumesDeleted"], json!([]));
-    assert_eq!(client.post("/v1.41/volumes/prune", "").await["VolumesDeleted"], json!([]));
+    assert_eq!(
+        client.post("/v1.42/volumes/prune", "").await["VolumesDeleted"],
+        json!([])
+    );
+    assert_eq!(
+        client.post("/v1.41/volumes/prune", "").await["VolumesDeleted"],
+        json!([])
+    );
 }
 
 #[tokio::test]
@@ -56,13 +78,26 @@ async fn unsupported_fields_of_newer_versions_are_rejected() {
     };
     for (path, body, field) in [
         ("/services/create", service(json!({"SwapBytes": 0})), "SwapBytes"),
-        ("/services/create", service(json!({"MemorySwappiness": 0})), "MemorySwappiness"),
-        ("/volumes/create", json!({"Name": "data", "ClusterVolumeSpec": {}}), "ClusterVolumeSpec"),
+        (
+            "/services/create",
+            service(json!({"MemorySwappiness": 0})),
+            "MemorySwappiness",
+        ),
+        (
+            "/volumes/create",
+            json!({"Name": "data", "ClusterVolumeSpec": {}}),
+            "ClusterVolumeSpec",
+        ),
     ] {
         let (_, message) = client.refusal("POST", path, &body.to_string()).await;
         assert!(message.contains(field), "{message}");
     }
-    client.post("/services/create", &service(json!({"MemorySwappiness": -1})).to_string()).await;
+    client
+        .post(
+            "/services/create",
+            &service(json!({"MemorySwappiness": -1})).to_string(),
+        )
+        .await;
 }
 
 #[tokio::test]
@@ -72,7 +107,12 @@ async fn networks_have_fields_of_requested_version() {
     let network = json!({"Name": "back", "Driver": "overlay", "IPAM": ipam});
     client.post("/networks/create", &network.to_string()).await;
     let template = json!({"ContainerSpec": {"Image": "app:1"}, "Networks": [{"Target": "back"}]});
-    client.post("/services/create", &json!({"Name": "web", "TaskTemplate": template}).to_string()).await;
+    client
+        .post(
+            "/services/create",
+            &json!({"Name": "web", "TaskTemplate": template}).to_string(),
+        )
+        .await;
 
     let newest = client.get("/v1.52/networks/back?verbose=true").await;
     let counts = json!({"IPsInUse": 4, "DynamicIPsAvailable": 252});
@@ -80,7 +120,12 @@ async fn networks_have_fields_of_requested_version() {
     assert_eq!(newest["Services"]["web"]["VIP"], "10.8.0.2");
     assert_eq!(newest["EnableIPv4"], true);
     let older = client.get("/v1.47/networks/back").await;
-    assert!(["Status", "Services", "EnableIPv4"].iter().all(|field| older.get(field).is_none()), "{older}");
+    assert!(
+        ["Status", "Services", "EnableIPv4"]
+            .iter()
+            .all(|field| older.get(field).is_none()),
+        "{older}"
+    );
 
     let spec = &client.get("/v1.24/services").await[0]["Spec"];
     assert_eq!(spec["Networks"][0]["Target"], newest["Id"]);
@@ -94,15 +139,31 @@ async fn event_stream_has_negotiated_content_type() {
         ("1.51", "*/*", "application/json", b'{'),
         ("1.53", "*/*", "application/jsonl", b'{'),
         ("1.53", of_docker, "application/jsonl", b'{'),
-        ("1.52", "application/jsonl;q=0, application/x-ndjson", "application/x-ndjson", b'{'),
-        ("1.52", "application/jsonl;q=0.1, application/json-seq", "application/json-seq", 0x1e),
+        (
+            "1.52",
+            "application/jsonl;q=0, application/x-ndjson",
+            "application/x-ndjson",
+            b'{',
+        ),
+        (
+            "1.52",
+            "application/jsonl;q=0.1, application/json-seq",
+            "application/json-seq",
+            0x1e,
+        ),
     ] {
         let request = Request::get(format!("/v{version}/events")).header("accept", accept);
         let response = client.send_request(request.body(Body::empty()).unwrap()).await;
         assert_eq!(response.headers()["content-type"], expected, "{accept}");
         let secret = json!({"Name": format!("s{}", accept.len() + expected.len()), "Data": "YQ=="});
         client.post("/secrets/create", &secret.to_string()).await;
-        let event = response.into_body().into_data_stream().next().await.unwrap().unwrap();
+        let event = response
+            .into_body()
+            .into_data_stream()
+            .next()
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(event[0], first_byte, "{accept}");
     }
 }
@@ -113,9 +174,15 @@ async fn engine_events_get_fields_of_older_versions() {
     let event =
         json!({"Type": "container", "Action": "start", "Actor": {"ID": "c", "Attributes": {"image": "app"}}});
     let engine = Router::new().route("/_ping", get(async || [("api-version", "1.53")]));
-    docker_node::serve(&client, engine.route("/events", get(async move || format!("{event}\n"))));
+    docker_node::serve(
+        &client,
+        engine.route("/events", get(async move || format!("{event}\n"))),
+    );
     let event: Value = Lines::open(&client, "/v1.41/events").await.next().await.unwrap();
-    assert_eq!([&event["id"], &event["status"], &event["from"]], ["c", "start", "app"]);
+    assert_eq!(
+        [&event["id"], &event["status"], &event["from"]],
+        ["c", "start", "app"]
+    );
 }
 
 /// Tests that import an image. They need root to set the owners of its files.

@@ -18,14 +18,20 @@ async fn predefined_networks_exist_outside_a_cluster() {
     assert_eq!(client.get("/networks").await.as_array().unwrap().len(), 3);
     assert_eq!(client.get("/networks/none").await["Driver"], "null");
     assert_eq!(client.refusal("GET", "/networks/other", "").await.0, 404);
-    assert_eq!(client.get("/containers/json?limit=-1&filters=null").await, json!([]));
+    assert_eq!(
+        client.get("/containers/json?limit=-1&filters=null").await,
+        json!([])
+    );
 }
 
 #[tokio::test]
 async fn info_has_docker_version_and_root_dir() {
     let client = Client::manager();
     let info = client.get("/info").await;
-    assert_eq!(info["ServerVersion"], concat!("29.2.0+mesh.", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        info["ServerVersion"],
+        concat!("29.2.0+mesh.", env!("CARGO_PKG_VERSION"))
+    );
     assert_eq!(info["DockerRootDir"], client.dir.to_str().unwrap());
 }
 
@@ -35,7 +41,11 @@ async fn service_inspect_shows_defaults_only_on_request() {
     client.post("/services/create", &spec(json!({}), json!({}))).await;
     for (query, is_shown) in [("", false), ("?insertDefaults=true", true)] {
         let shown = client.get(&format!("/services/web{query}")).await;
-        for field in ["/Spec/UpdateConfig", "/Spec/RollbackConfig", "/Spec/TaskTemplate/RestartPolicy"] {
+        for field in [
+            "/Spec/UpdateConfig",
+            "/Spec/RollbackConfig",
+            "/Spec/TaskTemplate/RestartPolicy",
+        ] {
             assert_eq!(shown.pointer(field).is_some(), is_shown, "{field}{query}");
         }
     }
@@ -56,7 +66,10 @@ async fn driver_options_are_stored_with_a_warning() {
     let client = Client::manager();
     let ipam = json!({"Config": [{"Subnet": "10.8.0.1/24"}]});
     let network = json!({"Name": "back", "Driver": "overlay", "Options": {"a": "b"}, "IPAM": ipam});
-    assert_eq!(client.post("/networks/create", &network.to_string()).await["Warning"], WARNING);
+    assert_eq!(
+        client.post("/networks/create", &network.to_string()).await["Warning"],
+        WARNING
+    );
     let shown = client.get("/networks/back").await;
     assert_eq!(
         (&shown["Options"]["a"], &shown["IPAM"]["Config"][0]["Subnet"]),
@@ -76,8 +89,15 @@ async fn driver_options_are_stored_with_a_warning() {
 #[tokio::test]
 async fn deprecated_networks_field_and_force_rotate_are_stored() {
     let client = Client::manager();
-    client.post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
-    client.post("/services/create", &spec(json!({"Networks": [{"Target": "back"}]}), json!({}))).await;
+    client
+        .post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#)
+        .await;
+    client
+        .post(
+            "/services/create",
+            &spec(json!({"Networks": [{"Target": "back"}]}), json!({})),
+        )
+        .await;
     assert!(client.get("/services/web").await["Spec"]["Networks"].is_array());
 
     let mut swarm = client.get("/swarm").await;

@@ -14,7 +14,7 @@ use axum::{Json, Router};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use mesh_agent::samples;
-use mesh_core::object::{Health, Task};
+use mesh_model::object::{Health, Task};
 use mesh_runtime::docker::LABEL_OWNER;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -38,7 +38,11 @@ async fn attach(mut request: Request) -> Response {
         connection.write_all(&text).await.unwrap();
         connection.shutdown().await.unwrap();
     });
-    (StatusCode::SWITCHING_PROTOCOLS, [("connection", "Upgrade"), ("upgrade", "tcp")]).into_response()
+    (
+        StatusCode::SWITCHING_PROTOCOLS,
+        [("connection", "Upgrade"), ("upgrade", "tcp")],
+    )
+        .into_response()
 }
 
 /// Returns a client for a manager with a fake Docker Engine. The engine has two containers: `mine`, which a user
@@ -49,15 +53,24 @@ pub fn node() -> Client {
     let list = json!([{"Id": "c", "Labels": {}}, {"Id": "d", "Labels": {(LABEL_OWNER): "/other"}}]);
     // The fake engine is not in a Docker swarm, so the `is-task` filter matches none of its containers.
     let list = async move |request: Request| {
-        let asks_for_tasks = request.uri().query().is_some_and(|query| query.contains("is-task"));
+        let asks_for_tasks = request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("is-task"));
         Json(if asks_for_tasks { json!([]) } else { list.clone() })
     };
     let path = async |request: Request| format!("{} {}", request.method(), request.uri());
     let engine = Router::new()
-        .route("/_ping", get(async || [("api-version", "1.41"), ("builder-version", "2")]))
+        .route(
+            "/_ping",
+            get(async || [("api-version", "1.41"), ("builder-version", "2")]),
+        )
         .route("/containers/json", get(list))
         .route("/containers/mine/json", get(async move || container(json!({}))))
-        .route("/containers/theirs/json", get(async move || container(json!({(LABEL_OWNER): "/other"}))))
+        .route(
+            "/containers/theirs/json",
+            get(async move || container(json!({(LABEL_OWNER): "/other"}))),
+        )
         .route("/v1.41/containers/mine/attach", any(attach))
         .route("/containers/create", post(async |wanted: String| wanted))
         .fallback(path);
@@ -79,8 +92,17 @@ async fn engine_ping_result_is_cached() {
         counted.fetch_add(1, Ordering::SeqCst);
         [("api-version", "1.41")]
     };
-    serve(&client, Router::new().route("/_ping", get(ping)).fallback(async || "[]"));
-    for path in ["/_ping", "/v1.41/images/json", "/v1.41/plugins", "/_ping", "/v1.41/containers/json"] {
+    serve(
+        &client,
+        Router::new().route("/_ping", get(ping)).fallback(async || "[]"),
+    );
+    for path in [
+        "/_ping",
+        "/v1.41/images/json",
+        "/v1.41/plugins",
+        "/_ping",
+        "/v1.41/containers/json",
+    ] {
         assert_eq!(client.ask("GET", path, "").await.0, StatusCode::OK, "{path}");
     }
     assert_eq!(pings.load(Ordering::SeqCst), 1);
@@ -91,8 +113,13 @@ async fn engine_ping_result_is_cached() {
 #[tokio::test(start_paused = true)]
 async fn hung_engine_neither_blocks_requests_nor_hides_tasks() {
     let runtime = FakeRuntime::default();
-    let client =
-        Client::with_parts(Membership::Manager, Parts { runtime: runtime.clone(), ..Parts::default() });
+    let client = Client::with_parts(
+        Membership::Manager,
+        Parts {
+            runtime: runtime.clone(),
+            ..Parts::default()
+        },
+    );
     run(&runtime, "abc").await;
     let _engine = UnixListener::bind(client.dir.join("docker.sock")).unwrap();
     let ask = async |path: &str| {
@@ -104,7 +131,12 @@ async fn hung_engine_neither_blocks_requests_nor_hides_tasks() {
     };
     let (_, first) = ask("/_ping").await;
     assert!(first < Duration::from_secs(6), "{first:?}");
-    for path in ["/_ping", "/containers/json", "/containers/abc/json", "/images/json"] {
+    for path in [
+        "/_ping",
+        "/containers/json",
+        "/containers/abc/json",
+        "/images/json",
+    ] {
         let ((status, json_body), took) = ask(path).await;
         assert!(took < Duration::from_secs(1), "{path}: {took:?}");
         match path {
@@ -131,15 +163,30 @@ async fn id_prefix_is_rejected_if_it_matches_several_containers_or_tasks() {
         .fallback(async || "the engine's");
     serve(&client, engine);
     let (status, message) = client.refusal("POST", "/containers/ab/stop", "").await;
-    assert_eq!((status, message.as_str()), (400, "container ab is ambiguous (2 matches found: one, two)"));
-    assert_eq!(client.ask("POST", "/containers/c/stop", "").await.1, "the engine's");
+    assert_eq!(
+        (status, message.as_str()),
+        (400, "container ab is ambiguous (2 matches found: one, two)")
+    );
+    assert_eq!(
+        client.ask("POST", "/containers/c/stop", "").await.1,
+        "the engine's"
+    );
     // The Docker Engine has a container named `mine` whose ID starts with `c`. Make that prefix ambiguous by adding a
     // task with the ID `ca`. The task exists only in the cluster store, not in the engine.
     let web = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"mesh/whoami:1"}}}"#;
     client.post("/services/create", web).await;
-    let id = client.add_task(Task { id: task_id("ca"), ..samples::task(1, 1) }).id;
+    let id = client
+        .add_task(Task {
+            id: task_id("ca"),
+            ..samples::task(1, 1)
+        })
+        .id;
     let (status, message) = client.refusal("POST", "/containers/c/stop", "").await;
-    assert_eq!((status, message.contains(&format!("mine, web.1.{id}"))), (400, true), "{message}");
+    assert_eq!(
+        (status, message.contains(&format!("mine, web.1.{id}"))),
+        (400, true),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -168,7 +215,10 @@ async fn requests_not_handled_by_meshd_are_proxied_to_engine() {
     assert_eq!(client.get(&filtered(false)).await, others);
     assert_eq!(client.get(&filtered(true)).await, json!([]));
     let (status, _) = client.refusal("GET", "/v1.41/containers/theirs/json", "").await;
-    assert_eq!(status, 404, "another node's task must not be reachable through the engine");
+    assert_eq!(
+        status, 404,
+        "another node's task must not be reachable through the engine"
+    );
     assert_eq!(client.get("/v1.41/services").await, json!([]));
     let ping = client.send_body("GET", "/_ping", Body::empty()).await;
     let (version, builder) = (&ping.headers()["api-version"], &ping.headers()["builder-version"]);
@@ -183,7 +233,11 @@ async fn requests_not_handled_by_meshd_are_proxied_to_engine() {
 #[tokio::test]
 async fn container_list_filters_are_applied_to_tasks_by_meshd_not_by_docker_engine() {
     let (runtime, health) = (FakeRuntime::default(), watch::Sender::default());
-    let parts = Parts { runtime: runtime.clone(), health: health.clone(), ..Parts::default() };
+    let parts = Parts {
+        runtime: runtime.clone(),
+        health: health.clone(),
+        ..Parts::default()
+    };
     let client = Client::with_parts(Membership::Manager, parts);
     let task = run(&runtime, "abc").await;
     health.send_replace([(task, Health::Unhealthy)].into());
@@ -191,21 +245,36 @@ async fn container_list_filters_are_applied_to_tasks_by_meshd_not_by_docker_engi
         let query = request.uri().query().unwrap_or_default().to_owned();
         let own = json!({"Id": "x", "Names": ["/own"], "Labels": {(LABEL_OWNER): "/a"}, "Created": 9});
         let other = json!({"Id": "y", "Names": ["/other"], "Labels": {}, "Created": 8});
-        let narrowed = ["health", "network", "limit"].iter().any(|word| query.contains(word));
-        Json(if narrowed { json!([own]) } else { json!([own, other]) })
+        let narrowed = ["health", "network", "limit"]
+            .iter()
+            .any(|word| query.contains(word));
+        Json(if narrowed {
+            json!([own])
+        } else {
+            json!([own, other])
+        })
     };
-    let engine = Router::new().route("/_ping", get(async || "")).route("/containers/json", get(list));
+    let engine = Router::new()
+        .route("/_ping", get(async || ""))
+        .route("/containers/json", get(list));
     serve(&client, engine);
     let names = async |query: &str| {
         let listed = client.get(&format!("/containers/json?{query}")).await;
-        let names = listed.as_array().unwrap().iter().map(|it| it["Names"][0].as_str().unwrap().to_owned());
+        let names = listed
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["Names"][0].as_str().unwrap().to_owned());
         names.collect::<Vec<_>>()
     };
     let (own, other) = (format!("/web.1.{task}"), "/other".to_owned());
     for (query, found) in [
         ("all=1", vec![other.clone(), own.clone()]),
         ("limit=1", vec![other]),
-        ("filters=%7B%22health%22%3A%5B%22unhealthy%22%5D%7D", vec![own.clone()]),
+        (
+            "filters=%7B%22health%22%3A%5B%22unhealthy%22%5D%7D",
+            vec![own.clone()],
+        ),
         ("filters=%7B%22health%22%3A%5B%22healthy%22%5D%7D", vec![]),
         ("filters=%7B%22network%22%3A%5B%22Front%22%5D%7D", vec![own]),
         ("filters=%7B%22network%22%3A%5B%22none%22%5D%7D", vec![]),
@@ -220,34 +289,64 @@ async fn bridge_networks_are_handled_by_docker_and_overlay_networks_by_meshd() {
     let named = |name: &str| Json(json!({"Name": name, "Driver": "bridge"}));
     let engine = Router::new()
         .route("/_ping", get(async || ""))
-        .route("/networks", get(async || Json(json!([{"Name": "shop_default", "Driver": "bridge"}]))))
-        .route("/networks/create", post(async || (StatusCode::CREATED, Json(json!({"Id": "engines"})))))
-        .route("/networks/prune", post(async || Json(json!({"NetworksDeleted": ["old"]}))))
+        .route(
+            "/networks",
+            get(async || Json(json!([{"Name": "shop_default", "Driver": "bridge"}]))),
+        )
+        .route(
+            "/networks/create",
+            post(async || (StatusCode::CREATED, Json(json!({"Id": "engines"})))),
+        )
+        .route(
+            "/networks/prune",
+            post(async || Json(json!({"NetworksDeleted": ["old"]}))),
+        )
         .route(
             "/networks/shop_default",
             get(async move || named("engine")).delete(async || StatusCode::NO_CONTENT),
         )
         .route("/networks/app", get(async move || named("app")));
     serve(&client, engine);
-    client.post("/networks/create", r#"{"Name":"app","Driver":"overlay"}"#).await;
-    client.post("/networks/create", r#"{"Name":"idle","Driver":"overlay"}"#).await;
+    client
+        .post("/networks/create", r#"{"Name":"app","Driver":"overlay"}"#)
+        .await;
+    client
+        .post("/networks/create", r#"{"Name":"idle","Driver":"overlay"}"#)
+        .await;
     for driver in ["", "bridge"] {
         let wanted = json!({"Name": "shop_default", "Driver": driver}).to_string();
         assert_eq!(client.post("/networks/create", &wanted).await["Id"], "engines");
     }
     let listed = client.get("/networks").await;
-    let shown: Vec<_> = listed.as_array().unwrap().iter().map(|it| it["Name"].as_str().unwrap()).collect();
-    assert!(shown.len() == 4 && shown.contains(&"shop_default") && shown.contains(&"ingress"), "{shown:?}");
+    let shown: Vec<_> = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["Name"].as_str().unwrap())
+        .collect();
+    assert!(
+        shown.len() == 4 && shown.contains(&"shop_default") && shown.contains(&"ingress"),
+        "{shown:?}"
+    );
     assert_eq!(client.get("/networks/shop_default").await["Name"], "engine");
     assert_eq!(
         client.get("/networks/app").await["Driver"],
         "overlay",
         "the mesh's network should win a name conflict"
     );
-    assert_eq!(client.ask("DELETE", "/networks/shop_default", "").await.0, StatusCode::NO_CONTENT);
+    assert_eq!(
+        client.ask("DELETE", "/networks/shop_default", "").await.0,
+        StatusCode::NO_CONTENT
+    );
     assert_eq!(client.refusal("GET", "/networks/nobodys", "").await.0, 404);
     let pruned = client.post("/networks/prune", "").await;
-    assert!(pruned["NetworksDeleted"].as_array().unwrap().contains(&json!("old")), "{pruned}");
+    assert!(
+        pruned["NetworksDeleted"]
+            .as_array()
+            .unwrap()
+            .contains(&json!("old")),
+        "{pruned}"
+    );
 }
 
 #[tokio::test]
@@ -275,12 +374,27 @@ async fn container_on_overlay_network_uses_namespace_of_helper_container() {
         "NetworkingConfig": null,
         "HostConfig": {"NetworkMode": "container:other", "Memory": 17_179_869_184_u64},
     });
-    assert_eq!(client.post("/containers/create", &joins.to_string()).await, expected);
+    assert_eq!(
+        client.post("/containers/create", &joins.to_string()).await,
+        expected
+    );
     let publishes = wanted("app", json!({"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}}));
-    let (status, message) = client.refusal("POST", "/containers/create", &publishes.to_string()).await;
-    assert_eq!((status, message.contains("service create -p")), (400, true), "{message}");
-    let (status, message) = client.refusal("POST", "/networks/app/connect", r#"{"Container":"mine"}"#).await;
-    assert_eq!((status, message.contains("docker run --network NAME")), (501, true), "{message}");
+    let (status, message) = client
+        .refusal("POST", "/containers/create", &publishes.to_string())
+        .await;
+    assert_eq!(
+        (status, message.contains("service create -p")),
+        (400, true),
+        "{message}"
+    );
+    let (status, message) = client
+        .refusal("POST", "/networks/app/connect", r#"{"Container":"mine"}"#)
+        .await;
+    assert_eq!(
+        (status, message.contains("docker run --network NAME")),
+        (501, true),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -295,7 +409,11 @@ async fn upgraded_connection_supports_half_close() {
     while !reply.ends_with(b"\r\n\r\n") {
         reply.push(stream.read_u8().await.unwrap());
     }
-    assert!(reply.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&reply));
+    assert!(
+        reply.starts_with(b"HTTP/1.1 101"),
+        "{}",
+        String::from_utf8_lossy(&reply)
+    );
     let text = vec![b'x'; 4 << 20];
     stream.write_all(&text).await.unwrap();
     stream.shutdown().await.unwrap();
@@ -315,10 +433,17 @@ async fn docker_only_endpoints_return_501_on_native_runtime() {
         ("POST", "/v1.41/commit", "meshctl image import"),
     ] {
         let (status, message) = client.refusal(method, path, "{}").await;
-        assert_eq!((status, message.contains(expected_text)), (501, true), "{path}: {message}");
+        assert_eq!(
+            (status, message.contains(expected_text)),
+            (501, true),
+            "{path}: {message}"
+        );
     }
     assert_eq!(client.get("/v1.41/plugins").await, json!([]));
     client.post("/volumes/create", r#"{"Name":"data"}"#).await;
     let used = client.get("/v1.41/system/df").await;
-    assert_eq!((&used["LayersSize"], &used["Volumes"][0]["UsageData"]["RefCount"]), (&json!(0), &json!(0)));
+    assert_eq!(
+        (&used["LayersSize"], &used["Volumes"][0]["UsageData"]["RefCount"]),
+        (&json!(0), &json!(0))
+    );
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use mesh_api::engine::event::Event;
 use mesh_convert::peers::Peers;
 use mesh_core::command::create_network;
-use mesh_core::spec::{Labels, NetworkSpec};
-use mesh_core::time::Timestamp;
+use mesh_model::spec::{Labels, NetworkSpec};
+use mesh_model::time::Timestamp;
 use mesh_raft::StoreAccess;
 use serde_json::json;
 
@@ -27,7 +27,10 @@ async fn next(lines: &mut Lines) -> Event {
 
 /// Formats an event as `TYPE ACTION NAME`.
 fn describe(event: &Event) -> String {
-    format!("{} {} {}", event.kind, event.action, event.actor.attributes["name"])
+    format!(
+        "{} {} {}",
+        event.kind, event.action, event.actor.attributes["name"]
+    )
 }
 
 async fn scale(client: &Client, replicas: u32) {
@@ -64,7 +67,9 @@ async fn node_update_event_has_old_and_new_values() {
     let node = client.get("/nodes/n1").await;
     client.post("/services/create", WEB).await;
     let path = format!("/nodes/n1/update?version={}", node["Version"]["Index"]);
-    client.post(&path, r#"{"Role":"manager","Availability":"drain"}"#).await;
+    client
+        .post(&path, r#"{"Role":"manager","Availability":"drain"}"#)
+        .await;
     let received = next(&mut lines).await;
     assert_eq!(describe(&received), "node update n1");
     assert_eq!(received.actor.attributes["availability.old"], "active");
@@ -86,7 +91,10 @@ async fn leader_change_is_not_reported_twice() {
             is_local_leader,
             ..Peers::default()
         });
-        assert_eq!(next(&mut lines).await.actor.attributes["leader.new"], is_local_leader.to_string());
+        assert_eq!(
+            next(&mut lines).await.actor.attributes["leader.new"],
+            is_local_leader.to_string()
+        );
     }
     client.post("/services/create", WEB).await;
     assert_eq!(describe(&next(&mut lines).await), "service create web");
@@ -95,15 +103,33 @@ async fn leader_change_is_not_reported_twice() {
 #[tokio::test]
 async fn events_are_filtered_and_invalid_parameters_are_rejected() {
     let client = Client::manager();
-    let mut lines = Lines::open(&client, &filtered(r#"{"label":["tier=back"],"event":["create"]}"#)).await;
+    let mut lines = Lines::open(
+        &client,
+        &filtered(r#"{"label":["tier=back"],"event":["create"]}"#),
+    )
+    .await;
     client.post("/services/create", WEB).await;
-    client.post("/services/create", &WEB.replace("web", "db").replace("front", "back")).await;
+    client
+        .post(
+            "/services/create",
+            &WEB.replace("web", "db").replace("front", "back"),
+        )
+        .await;
     assert_eq!(describe(&next(&mut lines).await), "service create db");
     for (query, message) in [
         ("filters=%7B%22bad%22%3A%5B%22x%22%5D%7D", "Invalid filter 'bad'"),
-        ("since=soon", "invalid value for since: \"soon\" is not a Unix timestamp in seconds"),
-        ("until=1.5s", "invalid value for until: \"1.5s\" is not a Unix timestamp in seconds"),
-        ("since=10&until=5", "invalid value for until: must not be earlier than the `since` time"),
+        (
+            "since=soon",
+            "invalid value for since: \"soon\" is not a Unix timestamp in seconds",
+        ),
+        (
+            "until=1.5s",
+            "invalid value for until: \"1.5s\" is not a Unix timestamp in seconds",
+        ),
+        (
+            "since=10&until=5",
+            "invalid value for until: must not be earlier than the `since` time",
+        ),
     ] {
         let refusal = client.refusal("GET", &format!("/events?{query}"), "").await;
         assert_eq!(refusal, (400, message.to_owned()));
@@ -138,12 +164,20 @@ async fn event_history_includes_removals_and_intermediate_changes() {
     let client = Client::manager();
     client.post("/services/create", WEB).await;
     scale(&client, 2).await;
-    client.post("/services/web/update?version=3", &WEB.replace("whoami:1", "whoami:2")).await;
+    client
+        .post(
+            "/services/web/update?version=3",
+            &WEB.replace("whoami:1", "whoami:2"),
+        )
+        .await;
     client.ask("DELETE", "/services/web", "").await;
     let mut lines = Lines::open(&client, "/events?since=1700000001").await;
     assert_eq!(describe(&next(&mut lines).await), "service create web");
     assert_eq!(next(&mut lines).await.actor.attributes["replicas.new"], "2");
-    assert_eq!(next(&mut lines).await.actor.attributes["updatestate.new"], "updating");
+    assert_eq!(
+        next(&mut lines).await.actor.attributes["updatestate.new"],
+        "updating"
+    );
     assert_eq!(describe(&next(&mut lines).await), "service remove web");
 }
 
@@ -167,7 +201,9 @@ async fn slow_client_gets_each_create_event_once() {
     // Simulate a slow client by creating many services without reading the event stream. The events overflow both the
     // store's notification channel and the HTTP response queue.
     for number in 0..200 {
-        client.post("/services/create", &WEB.replace("web", &format!("s{number}"))).await;
+        client
+            .post("/services/create", &WEB.replace("web", &format!("s{number}")))
+            .await;
     }
     let mut made = std::collections::BTreeSet::new();
     while made.len() < 200 - before {

@@ -15,17 +15,20 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use mesh_convert::peers::Peers;
 use mesh_core::command::{InitCluster, JoinNode, init_cluster};
-use mesh_core::id::{ClusterId, Entropy, NodeId, TaskId};
-use mesh_core::object::{Health, ManagerStatus, NodeDescription, Task};
-use mesh_core::secret::SecretString;
-use mesh_core::spec::{ClusterSpec, NodeSpec, Role};
 use mesh_core::store::{Store, Transaction, Write};
-use mesh_core::time::Timestamp;
 use mesh_identity::CertificateAuthority;
+use mesh_manager::jobs::monitor::Monitor;
 use mesh_manager::node_clients::NodeClients;
+use mesh_model::id::{ClusterId, Entropy, NodeId, TaskId};
+use mesh_model::object::{Health, ManagerStatus, NodeDescription, Task};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::{ClusterSpec, NodeSpec, Role};
+use mesh_model::time::Timestamp;
 use mesh_raft::{Committed, ProposeError, ReadError, StoreAccess};
 use mesh_runtime::Runtime;
 use mesh_runtime::health::log::HealthLog;
+use mesh_watch::EventHistory;
+use mesh_watch::{ReplicatedStore, StoreEvent};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -34,11 +37,8 @@ use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tower::ServiceExt;
 
 use super::fakes::FakeRuntime;
-use crate::cluster::store::{ReplicatedStore, StoreEvent};
 use crate::docker::engine::Engine;
-use crate::docker::events::EventHistory;
 use crate::http::Credential;
-use crate::observe::monitor::Monitor;
 use crate::routing::remote_api::RemoteRouters;
 use crate::routing::router;
 use crate::routing::state::Api;
@@ -116,8 +116,12 @@ impl MemoryStore {
         let index = store.index() + 1;
         let changes = store.apply(index, transaction)?;
         // Ignore a send error, which only means that there are no subscribers.
-        let _ =
-            self.commits.send(Arc::new(Committed { index, at: transaction.at, changes, replaced: false }));
+        let _ = self.commits.send(Arc::new(Committed {
+            index,
+            at: transaction.at,
+            changes,
+            replaced: false,
+        }));
         Ok(index)
     }
 }
@@ -176,7 +180,7 @@ fn description() -> NodeDescription {
         arch: "x86_64".to_owned(),
         engine_version: "0.1.0".to_owned(),
         routes: vec!["192.0.2.0/24".parse().unwrap()],
-        listening: vec![(22.try_into().unwrap(), mesh_core::port::Protocol::Tcp)],
+        listening: vec![(22.try_into().unwrap(), mesh_model::port::Protocol::Tcp)],
         ..NodeDescription::default()
     }
 }
@@ -186,12 +190,18 @@ fn first_entry() -> Transaction {
     let root = authority.root();
     let node = JoinNode {
         id: NodeId::from_bits(1),
-        spec: NodeSpec { role: Role::Manager, ..NodeSpec::default() },
+        spec: NodeSpec {
+            role: Role::Manager,
+            ..NodeSpec::default()
+        },
         description: description(),
         addr: [192, 0, 2, 11].into(),
         data_path_addr: [192, 0, 2, 11].into(),
         source: None,
-        manager: Some(ManagerStatus { raft_id: 1, addr: ([192, 0, 2, 11], 2377).into() }),
+        manager: Some(ManagerStatus {
+            raft_id: 1,
+            addr: ([192, 0, 2, 11], 2377).into(),
+        }),
         issuer: root.digest().0,
     };
     let request = InitCluster {
@@ -205,7 +215,13 @@ fn first_entry() -> Transaction {
         unlock_key: SecretString::default(),
         node,
     };
-    init_cluster(&Store::default(), request, Timestamp(1_700_000_000_000_000_000), &mut Counter(100)).unwrap()
+    init_cluster(
+        &Store::default(),
+        request,
+        Timestamp(1_700_000_000_000_000_000),
+        &mut Counter(100),
+    )
+    .unwrap()
 }
 
 /// A test client that calls the API of a fake daemon in process.
@@ -226,8 +242,15 @@ impl Client {
     /// Adds `task` to the store as a task of the service `web`, and returns the stored task.
     pub fn add_task(&self, task: Task) -> Task {
         let service = self.replicated.store().service_by_name("web").unwrap().id;
-        let task = Task { service, endpoints: Vec::new(), ..task };
-        let made = Transaction { at: Timestamp(1), writes: vec![Write::create(task.clone().into())] };
+        let task = Task {
+            service,
+            endpoints: Vec::new(),
+            ..task
+        };
+        let made = Transaction {
+            at: Timestamp(1),
+            writes: vec![Write::create(task.clone().into())],
+        };
         self.replicated.apply(&made).unwrap();
         task
     }
@@ -303,7 +326,8 @@ impl Client {
     }
 
     pub async fn send_body(&self, method: &str, path: &str, body: Body) -> axum::response::Response {
-        self.send_request(Request::builder().method(method).uri(path).body(body).unwrap()).await
+        self.send_request(Request::builder().method(method).uri(path).body(body).unwrap())
+            .await
     }
 
     pub async fn send_request(&self, request: Request<Body>) -> axum::response::Response {
@@ -314,7 +338,9 @@ impl Client {
     pub async fn ask(&self, method: &str, path: &str, body: &str) -> (StatusCode, Value) {
         let response = self.send(method, path, body).await;
         let status = response.status();
-        let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let bytes = axum::body::to_bytes(response.into_body(), usize::MAX)
+            .await
+            .unwrap();
         let text = String::from_utf8(bytes.to_vec()).unwrap();
         (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
     }
@@ -337,7 +363,10 @@ impl Client {
         assert!(!status.is_success(), "{method} {path} was not refused: {value}");
         (
             status.as_u16(),
-            value["message"].as_str().unwrap_or_else(|| panic!("no message: {value}")).to_owned(),
+            value["message"]
+                .as_str()
+                .unwrap_or_else(|| panic!("no message: {value}"))
+                .to_owned(),
         )
     }
 }

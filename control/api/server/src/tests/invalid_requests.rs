@@ -144,8 +144,14 @@ async fn invalid_request_has_no_effect_and_error_includes_field_name() {
         assert!(!message.contains('\n'), "{message}");
         assert_eq!(client.get("/mesh/v1/digest").await, before, "{path} {body}");
     }
-    client.post("/services/create", &service(r#""Name":"good""#)).await;
-    assert_ne!(client.get("/mesh/v1/digest").await, before, "a successful change should alter the digest");
+    client
+        .post("/services/create", &service(r#""Name":"good""#))
+        .await;
+    assert_ne!(
+        client.get("/mesh/v1/digest").await,
+        before,
+        "a successful change should alter the digest"
+    );
 }
 
 #[tokio::test]
@@ -153,7 +159,11 @@ async fn oversized_body_returns_413() {
     let client = Client::manager();
     let body = format!(r#"{{"Name":"{}"}}"#, "x".repeat(crate::http::body::BODY_MAX));
     let (status, message) = client.refusal("POST", "/services/create", &body).await;
-    assert_eq!((status, message.contains("larger than")), (413, true), "{message}");
+    assert_eq!(
+        (status, message.contains("larger than")),
+        (413, true),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -162,18 +172,35 @@ async fn request_fails_with_400_if_body_is_truncated_or_has_too_many_values() {
     let parts = [Ok(r#"{"Name":"#), Err(std::io::Error::other("early end"))];
     let broken = Body::from_stream(futures_util::stream::iter(parts));
     let response = client.send_body("POST", "/services/create", broken).await;
-    assert_eq!(response.status(), 400, "a truncated body should give 400, not 413");
+    assert_eq!(
+        response.status(),
+        400,
+        "a truncated body should give 400, not 413"
+    );
     let labels = vec![r#""a""#; 200_000].join(",");
     let (status, message) = client
-        .refusal("POST", "/services/create", &service(&format!(r#""Name":"many","X":[{labels}]"#)))
+        .refusal(
+            "POST",
+            "/services/create",
+            &service(&format!(r#""Name":"many","X":[{labels}]"#)),
+        )
         .await;
-    assert_eq!((status, message.as_str()), (400, "the JSON request body has more than 20000 values"));
+    assert_eq!(
+        (status, message.as_str()),
+        (400, "the JSON request body has more than 20000 values")
+    );
 }
 
 #[tokio::test]
 async fn non_utf8_path_returns_json_error() {
     let client = Client::manager();
-    for path in ["/services/%ff%fe", "/nodes/%ff", "/tasks/%ff", "/networks/%ff", "/secrets/%ff"] {
+    for path in [
+        "/services/%ff%fe",
+        "/nodes/%ff",
+        "/tasks/%ff",
+        "/networks/%ff",
+        "/secrets/%ff",
+    ] {
         let (status, message) = client.refusal("GET", path, "").await;
         assert_eq!(status, 400, "{path}: {message}");
     }

@@ -19,7 +19,10 @@ impl Lines {
     pub async fn open(client: &Client, path: &str) -> Self {
         let response = client.send("GET", path, "").await;
         assert!(response.status().is_success(), "{path}: {}", response.status());
-        Self { body: response.into_body().into_data_stream(), rest: Vec::new() }
+        Self {
+            body: response.into_body().into_data_stream(),
+            rest: Vec::new(),
+        }
     }
 
     pub async fn next_line(&mut self) -> Option<Vec<u8>> {
@@ -29,7 +32,8 @@ impl Lines {
                 return Some(line);
             }
             let chunk = tokio::time::timeout(Duration::from_secs(10), self.body.next());
-            self.rest.extend(chunk.await.expect("a line within 10 s")?.unwrap());
+            self.rest
+                .extend(chunk.await.expect("a line within 10 s")?.unwrap());
         }
     }
 

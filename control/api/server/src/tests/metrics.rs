@@ -23,9 +23,17 @@ async fn manager_metrics_contain_number_of_missing_tasks_but_no_secrets() {
         response.headers()["content-type"],
         prometheus_client::encoding::prometheus_text::CONTENT_TYPE
     );
-    let Value::String(text) = client.get("/metrics").await else { panic!("expected a plain text body") };
-    assert!(text.contains("\nmesh_service_missing_tasks{service=\"web\"} 3\n"), "{text}");
-    assert!(!text.contains("hunter2") && !text.contains("aHVudGVyMg"), "{text}");
+    let Value::String(text) = client.get("/metrics").await else {
+        panic!("expected a plain text body")
+    };
+    assert!(
+        text.contains("\nmesh_service_missing_tasks{service=\"web\"} 3\n"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("hunter2") && !text.contains("aHVudGVyMg"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
@@ -33,5 +41,8 @@ async fn worker_exports_no_cluster_metrics() {
     let Value::String(text) = Client::new(Membership::Worker).get("/metrics").await else {
         panic!("expected a plain text body")
     };
-    assert!(text.contains("\nswarm_node_manager 0\n") && !text.contains("mesh_cluster"), "{text}");
+    assert!(
+        text.contains("\nswarm_node_manager 0\n") && !text.contains("mesh_cluster"),
+        "{text}"
+    );
 }

@@ -53,7 +53,11 @@ async fn strict_receiver_keeps_the_body_that_it_has_accepted() {
 
     let (_, message) = client.refusal("POST", WEBHOOK, &request(&url, "teams")).await;
     assert!(message.contains("400 Bad Request: unknown field"), "{message}");
-    assert_eq!(bodies.lock().unwrap().len(), 4, "a given type is the only one to try");
+    assert_eq!(
+        bodies.lock().unwrap().len(),
+        4,
+        "a given type is the only one to try"
+    );
 }
 
 #[tokio::test]
@@ -62,9 +66,15 @@ async fn generic_receiver_needs_no_newer_cluster_version() {
     let (url, bodies) = receiver(|_, _, _| StatusCode::NO_CONTENT.into_response()).await;
     client.post(WEBHOOK, &json!({"URL": url}).to_string()).await;
     let body = bodies.lock().unwrap().remove(0);
-    assert!(body["text"].is_string() && body["text"] == body["content"], "{body}");
+    assert!(
+        body["text"].is_string() && body["text"] == body["content"],
+        "{body}"
+    );
     let stored = mesh_encoding::encode(&client.replicated.store().cluster().unwrap().monitoring);
-    assert_eq!(mesh_encoding::required_version(&stored), Ok(mesh_encoding::FIRST_VERSION));
+    assert_eq!(
+        mesh_encoding::required_version(&stored),
+        Ok(mesh_encoding::FIRST_VERSION)
+    );
 }
 
 #[tokio::test]
@@ -81,8 +91,9 @@ async fn refusal_has_the_receivers_reason_without_the_url() {
 async fn unknown_check_is_not_stored() {
     let client = Client::manager();
     let (url, _) = receiver(|_, _, _| "OK (not found)".into_response()).await;
-    let (_, message) =
-        client.refusal("POST", &format!("{NOTIFICATIONS}/heartbeat"), &request(&url, "")).await;
+    let (_, message) = client
+        .refusal("POST", &format!("{NOTIFICATIONS}/heartbeat"), &request(&url, ""))
+        .await;
     assert!(message.contains("has no check with this URL"), "{message}");
     assert_eq!(client.get(NOTIFICATIONS).await, json!([]));
 }
@@ -93,7 +104,10 @@ async fn setup_waits_for_a_short_pause_and_reports_a_long_one() {
     let (url, _) = receiver(|earlier, _, _| match earlier {
         0 => (StatusCode::TOO_MANY_REQUESTS, r#"{"retry_after": 0.01}"#).into_response(),
         1 => StatusCode::OK.into_response(),
-        _ => (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "Fri, 31 Dec 9999 23:59:59 GMT")])
+        _ => (
+            StatusCode::TOO_MANY_REQUESTS,
+            [("retry-after", "Fri, 31 Dec 9999 23:59:59 GMT")],
+        )
             .into_response(),
     })
     .await;

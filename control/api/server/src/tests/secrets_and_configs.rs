@@ -30,16 +30,28 @@ fn service(name: &str, container: &Value) -> String {
 async fn secrets_and_configs_can_be_created_updated_and_deleted() {
     for plural in ["secrets", "configs"] {
         let client = Client::manager();
-        let (status, made) = client.ask("POST", &format!("/v1.50/{plural}/create"), &body("key")).await;
-        assert_eq!((status, made["ID"].as_str().unwrap().len()), (StatusCode::CREATED, 25));
+        let (status, made) = client
+            .ask("POST", &format!("/v1.50/{plural}/create"), &body("key"))
+            .await;
+        assert_eq!(
+            (status, made["ID"].as_str().unwrap().len()),
+            (StatusCode::CREATED, 25)
+        );
         let shown = client.get(&format!("/{plural}/key")).await;
-        assert_eq!((&shown["ID"], &shown["Spec"]["Labels"]), (&made["ID"], &json!({"tier": "back"})));
+        assert_eq!(
+            (&shown["ID"], &shown["Spec"]["Labels"]),
+            (&made["ID"], &json!({"tier": "back"}))
+        );
         assert_eq!(shown["Version"]["Index"], 2);
 
         let path = format!("/{plural}/key/update?version=2");
-        let refused = client.refusal("POST", &path, r#"{"Name":"key","Data":"b3RoZXI="}"#).await;
+        let refused = client
+            .refusal("POST", &path, r#"{"Name":"key","Data":"b3RoZXI="}"#)
+            .await;
         assert_eq!(refused, (400, "only updates to Labels are allowed".to_owned()));
-        let response = client.ask("POST", &path, r#"{"Name":"key","Labels":{"tier":"front"}}"#).await;
+        let response = client
+            .ask("POST", &path, r#"{"Name":"key","Labels":{"tier":"front"}}"#)
+            .await;
         assert_eq!(response, (StatusCode::OK, Value::String(String::new())));
         let shown = client.get(&format!("/{plural}/key")).await;
         assert_eq!(shown["Spec"]["Labels"], json!({"tier": "front"}));
@@ -49,7 +61,10 @@ async fn secrets_and_configs_can_be_created_updated_and_deleted() {
         let (status, _) = client.ask("DELETE", &format!("/{plural}/key"), "").await;
         assert_eq!(status, StatusCode::NO_CONTENT);
         let gone = client.refusal("GET", &format!("/{plural}/key"), "").await;
-        assert_eq!(gone, (404, format!("{} key not found", plural.trim_end_matches('s'))));
+        assert_eq!(
+            gone,
+            (404, format!("{} key not found", plural.trim_end_matches('s')))
+        );
         assert_eq!(client.get(&format!("/{plural}")).await, json!([]));
     }
 }
@@ -64,11 +79,17 @@ async fn config_data_is_shown_but_secret_data_is_not() {
     for path in ["/secrets/key", "/secrets"] {
         let (_, response) = client.ask("GET", path, "").await;
         let text = response.to_string();
-        assert!(!text.contains(DATA) && !text.contains("\"Data\"") && !text.contains("hunter2"), "{text}");
+        assert!(
+            !text.contains(DATA) && !text.contains("\"Data\"") && !text.contains("hunter2"),
+            "{text}"
+        );
     }
     let mut events = Lines::open(&client, "/events?since=1&filters={%22type%22:[%22secret%22]}").await;
     let event = String::from_utf8(events.next_line().await.unwrap()).unwrap();
-    assert!(event.contains("key") && !event.contains(DATA) && !event.contains("hunter2"), "{event}");
+    assert!(
+        event.contains("key") && !event.contains(DATA) && !event.contains("hunter2"),
+        "{event}"
+    );
 }
 
 #[tokio::test]
@@ -89,12 +110,18 @@ async fn configs_are_filtered_as_in_swarm() {
     ] {
         let path = format!("/configs?filters={}", filters.to_string().replace('"', "%22"));
         let listed = client.get(&path).await;
-        let mut found: Vec<_> =
-            listed.as_array().unwrap().iter().map(|it| it["Spec"]["Name"].as_str().unwrap()).collect();
+        let mut found: Vec<_> = listed
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["Spec"]["Name"].as_str().unwrap())
+            .collect();
         found.sort_unstable();
         assert_eq!(found, names, "{filters}");
     }
-    let refused = client.refusal("GET", "/configs?filters={%22driver%22:[%22x%22]}", "").await;
+    let refused = client
+        .refusal("GET", "/configs?filters={%22driver%22:[%22x%22]}", "")
+        .await;
     assert_eq!(refused, (400, "Invalid filter 'driver'".to_owned()));
 }
 
@@ -106,7 +133,11 @@ async fn invalid_secrets_fail_with_swarm_messages() {
     let named = |name: &str| json!({"Name": name, "Data": DATA}).to_string();
     for (body, status, message) in [
         (named("key"), 409, "secret key already exists"),
-        (named("a b"), 400, "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed"),
+        (
+            named("a b"),
+            400,
+            "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed",
+        ),
         (
             json!({"Name": "a"}).to_string(),
             400,
@@ -117,8 +148,16 @@ async fn invalid_secrets_fail_with_swarm_messages() {
             400,
             "secret data must be larger than 0 and less than 512000 bytes",
         ),
-        (json!({"Name": "a", "Data": "hunter2"}).to_string(), 400, "invalid value for Data: expected base64"),
-        (json!({"Name": "a", "Driver": {"Name": "x"}}).to_string(), 400, "Driver is not supported"),
+        (
+            json!({"Name": "a", "Data": "hunter2"}).to_string(),
+            400,
+            "invalid value for Data: expected base64",
+        ),
+        (
+            json!({"Name": "a", "Driver": {"Name": "x"}}).to_string(),
+            400,
+            "Driver is not supported",
+        ),
     ] {
         let (found, actual) = client.refusal("POST", "/secrets/create", &body).await;
         assert!(
@@ -126,7 +165,9 @@ async fn invalid_secrets_fail_with_swarm_messages() {
             "{found} {actual}"
         );
     }
-    let outside = Client::new(Membership::Worker).refusal("POST", "/secrets/create", &named("x")).await;
+    let outside = Client::new(Membership::Worker)
+        .refusal("POST", "/secrets/create", &named("x"))
+        .await;
     assert_eq!(outside.0, 503);
 }
 
@@ -143,12 +184,24 @@ async fn secrets_and_configs_used_by_a_service_must_exist() {
     client.post("/services/create", &service("web", &both)).await;
     let shown = client.get("/services/web").await;
     let container = &shown["Spec"]["TaskTemplate"]["ContainerSpec"];
-    assert_eq!((&container["Secrets"], &container["Configs"]), (&both["Secrets"], &both["Configs"]));
+    assert_eq!(
+        (&container["Secrets"], &container["Configs"]),
+        (&both["Secrets"], &both["Configs"])
+    );
     for (path, message) in [
-        ("/secrets/key", "secret 'key' is in use by the following service: web"),
-        ("/configs/app", "config 'app' is in use by the following service: web"),
+        (
+            "/secrets/key",
+            "secret 'key' is in use by the following service: web",
+        ),
+        (
+            "/configs/app",
+            "config 'app' is in use by the following service: web",
+        ),
     ] {
-        assert_eq!(client.refusal("DELETE", path, "").await, (400, message.to_owned()));
+        assert_eq!(
+            client.refusal("DELETE", path, "").await,
+            (400, message.to_owned())
+        );
     }
     for (container, message) in [
         (
@@ -164,19 +217,30 @@ async fn secrets_and_configs_used_by_a_service_must_exist() {
             "TaskTemplate.ContainerSpec.Configs[0].Runtime is not supported",
         ),
     ] {
-        let refused = client.refusal("POST", "/services/create", &service("other", &container)).await;
+        let refused = client
+            .refusal("POST", "/services/create", &service("other", &container))
+            .await;
         assert!(refused.0 == 400 && refused.1.starts_with(message), "{refused:?}");
     }
     assert_eq!(client.ask("DELETE", "/services/web", "").await.0, StatusCode::OK);
-    assert_eq!(client.ask("DELETE", "/secrets/key", "").await.0, StatusCode::NO_CONTENT);
+    assert_eq!(
+        client.ask("DELETE", "/secrets/key", "").await.0,
+        StatusCode::NO_CONTENT
+    );
 }
 
 #[tokio::test]
 async fn secret_and_config_changes_emit_events() {
     let client = Client::manager();
-    let mut lines = Lines::open(&client, "/events?filters={%22type%22:[%22secret%22,%22config%22]}").await;
+    let mut lines = Lines::open(
+        &client,
+        "/events?filters={%22type%22:[%22secret%22,%22config%22]}",
+    )
+    .await;
     let id = make(&client, "secrets", "key").await;
-    client.post("/secrets/key/update?version=2", r#"{"Name":"key"}"#).await;
+    client
+        .post("/secrets/key/update?version=2", r#"{"Name":"key"}"#)
+        .await;
     client.ask("DELETE", "/secrets/key", "").await;
     make(&client, "configs", "app").await;
     for (kind, action, name) in [

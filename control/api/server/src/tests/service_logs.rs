@@ -9,10 +9,11 @@ use axum::http::Request;
 use futures_util::{StreamExt, stream};
 use mesh_agent::samples;
 use mesh_api::engine::frames::{Decoder, FrameKind, encode};
-use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::object::{Task, TaskState};
-use mesh_core::time::Timestamp;
+use mesh_core::store::{Expect, Key, Transaction, Write};
 use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
+use mesh_model::id::{NodeId, ServiceId, TaskId};
+use mesh_model::object::{Task, TaskState};
+use mesh_model::time::Timestamp;
 use mesh_rpc::proto::DiagnosticsRequest;
 use mesh_runtime::logs::{LogRecord, LogStream, OutputStream, TaskLog};
 use tower::ServiceExt;
@@ -31,8 +32,11 @@ enum End {
 
 fn log(line: &str, end: End) -> LogStream {
     let text = Bytes::from(format!("{line}\n"));
-    let line =
-        stream::iter([Ok(LogRecord { time: Timestamp(1_500_000_001), stream: OutputStream::Stderr, text })]);
+    let line = stream::iter([Ok(LogRecord {
+        time: Timestamp(1_500_000_001),
+        stream: OutputStream::Stderr,
+        text,
+    })]);
     let cut = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         Err(io::Error::other("cut"))
@@ -53,11 +57,26 @@ async fn manager(streams: &'static [(&'static str, End)]) -> (Client, Task) {
 }
 
 async fn manager_with(runtime: FakeRuntime, streams: &'static [(&'static str, End)]) -> (Client, Task) {
-    let streams = streams.iter().chain(std::iter::repeat_n(streams.last().unwrap(), 8));
-    runtime.logs.lock().unwrap().extend(streams.map(|(line, end)| log(line, *end)));
-    let worker = Client::with_parts(Membership::Worker, Parts { runtime, ..Parts::default() });
-    let (remote, nodes, node) =
-        (RemoteApi::default(), NodeClients::default(), NodeId::from_bits(samples::HERE));
+    let streams = streams
+        .iter()
+        .chain(std::iter::repeat_n(streams.last().unwrap(), 8));
+    runtime
+        .logs
+        .lock()
+        .unwrap()
+        .extend(streams.map(|(line, end)| log(line, *end)));
+    let worker = Client::with_parts(
+        Membership::Worker,
+        Parts {
+            runtime,
+            ..Parts::default()
+        },
+    );
+    let (remote, nodes, node) = (
+        RemoteApi::default(),
+        NodeClients::default(),
+        NodeId::from_bits(samples::HERE),
+    );
     remote.set(Some(worker.remote.clone()));
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     tokio::spawn(nodes.clone().serve(node, ours));
@@ -67,10 +86,21 @@ async fn manager_with(runtime: FakeRuntime, streams: &'static [(&'static str, En
         // worker's log streams.
         drop(worker);
     });
-    while nodes.client(node, RESPONSE_TIMEOUT).diagnostics(DiagnosticsRequest::default()).await.is_err() {
+    while nodes
+        .client(node, RESPONSE_TIMEOUT)
+        .diagnostics(DiagnosticsRequest::default())
+        .await
+        .is_err()
+    {
         tokio::task::yield_now().await;
     }
-    let client = Client::with_parts(Membership::Manager, Parts { nodes: Some(nodes), ..Parts::default() });
+    let client = Client::with_parts(
+        Membership::Manager,
+        Parts {
+            nodes: Some(nodes),
+            ..Parts::default()
+        },
+    );
     client
         .post(
             "/services/create",
@@ -86,7 +116,9 @@ async fn manager_with(runtime: FakeRuntime, streams: &'static [(&'static str, En
 /// Requests a log. Returns the log lines, together with the error message if the stream ends with an error frame.
 async fn read(client: &Client, path: &str) -> (Vec<String>, Option<String>) {
     let response = client.send("GET", path, "").await;
-    let text = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    let text = axum::body::to_bytes(response.into_body(), usize::MAX)
+        .await
+        .unwrap();
     let (mut decoder, mut lines) = (Decoder::default(), Vec::new());
     decoder.push(&text);
     while let Some((kind, text)) = decoder.next_frame().unwrap() {
@@ -101,9 +133,10 @@ async fn read(client: &Client, path: &str) -> (Vec<String>, Option<String>) {
 
 #[tokio::test(start_paused = true)]
 async fn interrupted_log_stream_is_followed_by_a_warning() {
-    for (streams, reason) in
-        [(&[("a", End::Broken)][..], "node n1: "), (&[("a", End::Stuck)], "the log stream stalled")]
-    {
+    for (streams, reason) in [
+        (&[("a", End::Broken)][..], "node n1: "),
+        (&[("a", End::Stuck)], "the log stream stalled"),
+    ] {
         let (client, _) = manager(streams).await;
         let (lines, failure) = read(&client, "/services/web/logs?stdout=1").await;
         let failure = failure.expect("a warning");
@@ -114,7 +147,10 @@ async fn interrupted_log_stream_is_followed_by_a_warning() {
         );
     }
     let (client, _) = manager(&[("a", End::Whole)]).await;
-    assert_eq!(read(&client, "/services/web/logs?stdout=1").await, (vec!["a".to_owned()], None));
+    assert_eq!(
+        read(&client, "/services/web/logs?stdout=1").await,
+        (vec!["a".to_owned()], None)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,9 +174,17 @@ async fn log_records_from_other_nodes_are_relayed_unchanged() {
     let (client, task) = manager(&[("a b", End::Whole)]).await;
     let expected = encode(FrameKind::Stderr, b"1970-01-01T00:00:01.500000001Z a b\n");
     for path in ["/services/web".to_owned(), format!("/containers/{}", task.name())] {
-        let request = Request::get(format!("{path}/logs?stderr=1&timestamps=1")).body(Body::empty()).unwrap();
+        let request = Request::get(format!("{path}/logs?stderr=1&timestamps=1"))
+            .body(Body::empty())
+            .unwrap();
         let response = client.remote.cluster.clone().oneshot(request).await.unwrap();
-        assert_eq!(axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap(), expected, "{path}");
+        assert_eq!(
+            axum::body::to_bytes(response.into_body(), usize::MAX)
+                .await
+                .unwrap(),
+            expected,
+            "{path}"
+        );
     }
 }
 
@@ -151,7 +195,10 @@ async fn tty_logs_are_raw_unless_client_requests_multiplexing() {
     task.slot = 2;
     Arc::make_mut(&mut task.spec).container.options.tty = true;
     let path = format!("/tasks/{}/logs?stderr=1", client.add_task(task).id);
-    assert_eq!(read(&client, &format!("{path}&frames=1")).await, (vec!["a".to_owned()], None));
+    assert_eq!(
+        read(&client, &format!("{path}&frames=1")).await,
+        (vec!["a".to_owned()], None)
+    );
     let raw = client.send("GET", &path, "").await.into_body();
     assert_eq!(axum::body::to_bytes(raw, usize::MAX).await.unwrap(), "a\n");
 }
@@ -159,11 +206,21 @@ async fn tty_logs_are_raw_unless_client_requests_multiplexing() {
 #[tokio::test(start_paused = true)]
 async fn errors_from_other_nodes_keep_their_status_and_message() {
     let (client, task) = manager(&[("a", End::Whole)]).await;
-    let request = Request::post(format!("/containers/{}/restart", task.name())).body(Body::empty()).unwrap();
+    let request = Request::post(format!("/containers/{}/restart", task.name()))
+        .body(Body::empty())
+        .unwrap();
     let response = client.remote.cluster.clone().oneshot(request).await.unwrap();
     assert_eq!(response.status(), 404);
-    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
-    assert_eq!(body, format!(r#"{{"message":"No such container: {}","code":"NoSuchContainer"}}"#, task.id));
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX)
+        .await
+        .unwrap();
+    assert_eq!(
+        body,
+        format!(
+            r#"{{"message":"No such container: {}","code":"NoSuchContainer"}}"#,
+            task.id
+        )
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,14 +242,69 @@ async fn retained_logs_of_service_are_read_on_request() {
         log(other, ServiceId::from_bits(904), 9),
     ];
     let path = "/services/web/logs?stdout=1&details=1&since=5";
-    assert_eq!(read(&client, path).await.0.len(), 1, "Docker's CLI cannot show a removed task");
+    assert_eq!(
+        read(&client, path).await.0.len(),
+        1,
+        "Docker's CLI cannot show a removed task"
+    );
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
     assert_eq!((lines.len(), failure), (2, None));
-    assert!(lines[1].ends_with(&format!("task.id={removed},slot=4 a")), "{lines:?}");
-    assert_eq!(read(&client, &format!("{path}&retained=1&slot=4")).await.0, lines[1..]);
-    assert_eq!(read(&client, &format!("{path}&retained=1&slot={}", task.slot)).await.0, lines[..1]);
+    assert!(
+        lines[1].ends_with(&format!("task.id={removed},slot=4 a")),
+        "{lines:?}"
+    );
+    assert_eq!(
+        read(&client, &format!("{path}&retained=1&slot=4")).await.0,
+        lines[1..]
+    );
+    assert_eq!(
+        read(&client, &format!("{path}&retained=1&slot={}", task.slot))
+            .await
+            .0,
+        lines[..1]
+    );
 
     retained.lock().unwrap()[1].slot = "\u{1b}[2J".to_owned();
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
-    assert!(lines.len() == 1 && failure.unwrap().contains("node n1: the node sent an invalid response"));
+    assert!(
+        lines.len() == 1
+            && failure
+                .unwrap()
+                .contains("node n1: the node sent an invalid response")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_that_disappears_during_read_never_needs_inspection() {
+    for (parameter, expected) in [("slots=1", 1), ("slots=0", 0)] {
+        let (release, released) = tokio::sync::oneshot::channel::<()>();
+        let (opened, is_opened) = tokio::sync::oneshot::channel();
+        let late = stream::once(async move {
+            opened.send(()).unwrap();
+            released.await.unwrap();
+            log("a", End::Whole)
+        });
+        let runtime = FakeRuntime::default();
+        runtime.logs.lock().unwrap().extend([late.flatten().boxed()]);
+        let (client, task) = manager_with(runtime, &[("b", End::Whole)]).await;
+        let remove = async {
+            is_opened.await.unwrap();
+            let writes = vec![Write::Delete {
+                key: Key::Task(task.id),
+                expect: Expect::Any,
+            }];
+            client
+                .replicated
+                .apply(&Transaction {
+                    at: Timestamp(2),
+                    writes,
+                })
+                .unwrap();
+            release.send(()).unwrap();
+        };
+        let path = format!("/services/web/logs?stdout=1&details=1&{parameter}");
+        let ((lines, failure), ()) = tokio::join!(read(&client, &path), remove);
+        assert_eq!((lines.len(), failure), (expected, None), "{parameter}");
+        assert!(lines.iter().all(|it| it.ends_with(",slot=1 a")), "{lines:?}");
+    }
 }

@@ -26,7 +26,10 @@ fn stack(data: &str) -> Value {
 
 async fn contents(client: &Client) -> Value {
     let container = &client.get("/services/web").await["Spec"]["TaskTemplate"]["ContainerSpec"];
-    json!([container["Secrets"][0]["SecretName"], container["Configs"][0]["ConfigName"]])
+    json!([
+        container["Secrets"][0]["SecretName"],
+        container["Configs"][0]["ConfigName"]
+    ])
 }
 
 #[tokio::test]
@@ -34,10 +37,14 @@ async fn invalid_service_leaves_nothing_behind() {
     let client = Client::manager();
     let index = client.replicated.store().index();
     let mut wanted = stack("MQ==");
-    client.post("/mesh/v1/stacks/shop/plan", &wanted.to_string()).await;
+    client
+        .post("/mesh/v1/stacks/shop/plan", &wanted.to_string())
+        .await;
     wanted["Services"][1]["Labels"] = json!({"mesh.loopback-ports": "80"});
     assert_eq!(
-        client.post("/mesh/v1/stacks/shop/plan", &wanted.to_string()).await["Problem"]["Name"],
+        client
+            .post("/mesh/v1/stacks/shop/plan", &wanted.to_string())
+            .await["Problem"]["Name"],
         "agent"
     );
     assert_eq!(client.ask("POST", DEPLOY, &wanted.to_string()).await.0, 400);
@@ -52,22 +59,38 @@ async fn rollback_restores_config_but_not_rotated_secret() {
     }
     assert_eq!(client.ask("DELETE", "/secrets/key", "").await.0, 204);
     let index = client.replicated.store().index();
-    let plan = client.post("/mesh/v1/stacks/shop/rollback?to=1&dryRun=1", "{}").await;
-    assert_eq!((&plan["Restores"], client.replicated.store().index()), (&json!(1), index));
+    let plan = client
+        .post("/mesh/v1/stacks/shop/rollback?to=1&dryRun=1", "{}")
+        .await;
+    assert_eq!(
+        (&plan["Restores"], client.replicated.store().index()),
+        (&json!(1), index)
+    );
     client.post("/mesh/v1/stacks/shop/rollback?to=1", "{}").await;
     assert_eq!(contents(&client).await, json!(["key.v3", "site"]));
     client.ask("DELETE", "/configs/site.v2", "").await;
-    let (_, refusal) = client.ask("POST", "/mesh/v1/stacks/shop/rollback?to=2", "{}").await;
-    assert!(refusal.to_string().contains("was deleted (config not found: site.v2)"), "{refusal}");
+    let (_, refusal) = client
+        .ask("POST", "/mesh/v1/stacks/shop/rollback?to=2", "{}")
+        .await;
+    assert!(
+        refusal
+            .to_string()
+            .contains("was deleted (config not found: site.v2)"),
+        "{refusal}"
+    );
 }
 
 #[tokio::test]
 async fn old_versions_are_removed_with_their_last_revision() {
     let client = Client::manager();
-    client.post("/secrets/create", r#"{"Name":"key","Data":"MA=="}"#).await;
+    client
+        .post("/secrets/create", r#"{"Name":"key","Data":"MA=="}"#)
+        .await;
     let mut removed = Vec::new();
     for number in 1..=11 {
-        let plan = client.post(DEPLOY, &stack(&format!("AA{number:02}")).to_string()).await;
+        let plan = client
+            .post(DEPLOY, &stack(&format!("AA{number:02}")).to_string())
+            .await;
         removed.extend(plan["Removed"].as_array().unwrap().clone());
     }
     assert_eq!(removed, ["secret key.v2", "config site"]);
@@ -83,9 +106,15 @@ async fn deployer_cannot_tell_whether_a_volume_exists() {
         wanted.to_string()
     };
     client.post(DEPLOY, &sharing("taken")).await;
-    let (addr, deployer) = (listen(&client).await, TestUser::add(&client, "ci", "deployer").await);
+    let (addr, deployer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ci", "deployer").await,
+    );
     for name in ["taken", "free"] {
-        let response = deployer.send(addr, request(&format!("POST {DEPLOY}"), &sharing(name))).await.unwrap();
+        let response = deployer
+            .send(addr, request(&format!("POST {DEPLOY}"), &sharing(name)))
+            .await
+            .unwrap();
         assert_eq!(response.status(), StatusCode::OK, "{name}");
         assert_eq!(client.replicated.store().volume(name).is_some(), name == "taken");
     }
@@ -94,8 +123,12 @@ async fn deployer_cannot_tell_whether_a_volume_exists() {
 #[tokio::test]
 async fn deployer_changes_only_what_runs_inside_its_stack() {
     let client = Client::manager();
-    client.post("/secrets/create", r#"{"Name":"shop_foreign","Data":"MA=="}"#).await;
-    client.post("/networks/create", r#"{"Name":"foreign","Driver":"overlay"}"#).await;
+    client
+        .post("/secrets/create", r#"{"Name":"shop_foreign","Data":"MA=="}"#)
+        .await;
+    client
+        .post("/networks/create", r#"{"Name":"foreign","Driver":"overlay"}"#)
+        .await;
     client
         .post(
             "/services/create",
@@ -104,7 +137,10 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
         )
         .await;
     client.post(DEPLOY, &stack("MQ==").to_string()).await;
-    let (addr, deployer) = (listen(&client).await, TestUser::add(&client, "ci", "deployer").await);
+    let (addr, deployer) = (
+        listen(&client).await,
+        TestUser::add(&client, "ci", "deployer").await,
+    );
     let deploy = async |pointer: &str, fields: &Value| {
         let mut wanted = stack("Mg==");
         wanted
@@ -113,8 +149,10 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
             .as_object_mut()
             .unwrap()
             .extend(fields.as_object().unwrap().clone());
-        let response =
-            deployer.send(addr, request(&format!("POST {DEPLOY}"), &wanted.to_string())).await.unwrap();
+        let response = deployer
+            .send(addr, request(&format!("POST {DEPLOY}"), &wanted.to_string()))
+            .await
+            .unwrap();
         (response.status(), text(response).await)
     };
     let index = client.replicated.store().index();
@@ -122,30 +160,77 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
     for (pointer, fields, named) in [
         (CONTAINER, json!({"Image": "postgres:17"}), "repository"),
         (CONTAINER, json!({"Image": digest}), "neither uploaded"),
-        (CONTAINER, json!({"Mounts": [{"Type": "volume", "Source": "foreign", "Target": "/a"}]}), "mounts"),
+        (
+            CONTAINER,
+            json!({"Mounts": [{"Type": "volume", "Source": "foreign", "Target": "/a"}]}),
+            "mounts",
+        ),
         (CONTAINER, json!({"User": "0"}), "user"),
         (CONTAINER, json!({"CapabilityAdd": ["SYS_ADMIN"]}), "capabilities"),
-        (CONTAINER, json!({"Labels": {"mesh.privileged": "on"}}), "label mesh.privileged"),
+        (
+            CONTAINER,
+            json!({"Labels": {"mesh.privileged": "on"}}),
+            "label mesh.privileged",
+        ),
         (CONTAINER, json!({"OomScoreAdj": -1000}), "container options"),
-        (&format!("{CONTAINER}/Secrets/0"), json!({"SecretName": "shop_foreign"}), "secrets"),
-        ("/Services/0/TaskTemplate", json!({"Networks": [{"Target": "foreign"}]}), "networks"),
+        (
+            &format!("{CONTAINER}/Secrets/0"),
+            json!({"SecretName": "shop_foreign"}),
+            "secrets",
+        ),
+        (
+            "/Services/0/TaskTemplate",
+            json!({"Networks": [{"Target": "foreign"}]}),
+            "networks",
+        ),
         (
             "/Services/0/TaskTemplate",
             json!({"Placement": {"Constraints": ["node.role==manager"]}}),
             "placement",
         ),
-        ("/Services/0", json!({"Labels": {"mesh.http": "bank.example:80"}}), "label mesh.http"),
-        ("/Services/0", json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}), "ports"),
-        ("/Services/0", json!({"Mode": {"Replicated": {"Replicas": 21}}}), "20 replicas"),
+        (
+            "/Services/0",
+            json!({"Labels": {"mesh.http": "bank.example:80"}}),
+            "label mesh.http",
+        ),
+        (
+            "/Services/0",
+            json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}),
+            "ports",
+        ),
+        (
+            "/Services/0",
+            json!({"Mode": {"Replicated": {"Replicas": 21}}}),
+            "20 replicas",
+        ),
         ("/Services/1", json!({"Name": "shop_foreign"}), "create service"),
-        ("/Services/1/TaskTemplate/ContainerSpec", json!({"Image": "agent:2"}), "access to its node"),
-        ("/Secrets/0", json!({"Name": "shop_foreign", "Data": "MA==", "Labels": {}}), "define secret"),
-        ("/Secrets/0", json!({"Labels": {NAMESPACE_LABEL: "other"}}), "labels of secret"),
+        (
+            "/Services/1/TaskTemplate/ContainerSpec",
+            json!({"Image": "agent:2"}),
+            "access to its node",
+        ),
+        (
+            "/Secrets/0",
+            json!({"Name": "shop_foreign", "Data": "MA==", "Labels": {}}),
+            "define secret",
+        ),
+        (
+            "/Secrets/0",
+            json!({"Labels": {NAMESPACE_LABEL: "other"}}),
+            "labels of secret",
+        ),
         ("", json!({"Attachable": {"foreign": true}}), "network foreign"),
-        ("", json!({"Services": [stack("")["Services"][0]], "Options": {"Prune": true}}), "remove a service"),
+        (
+            "",
+            json!({"Services": [stack("")["Services"][0]], "Options": {"Prune": true}}),
+            "remove a service",
+        ),
     ] {
         let (status, body) = deploy(pointer, &fields).await;
-        assert!(status == StatusCode::FORBIDDEN && body.contains(named), "{fields}: {status} {body}");
+        assert!(
+            status == StatusCode::FORBIDDEN && body.contains(named),
+            "{fields}: {status} {body}"
+        );
     }
     // The refusal is the same whether or not another stack has the route, port or secret.
     let secret = format!("{CONTAINER}/Secrets/0");
@@ -155,18 +240,37 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
     for (pointer, taken, free) in [
         ("/Services/0", route("taken"), route("free")),
         ("/Services/0", port(81), port(82)),
-        (secret.as_str(), json!({"SecretName": "shop_foreign"}), json!({"SecretName": "missing"})),
+        (
+            secret.as_str(),
+            json!({"SecretName": "shop_foreign"}),
+            json!({"SecretName": "missing"}),
+        ),
     ] {
         assert_eq!(deploy(pointer, &taken).await, deploy(pointer, &free).await);
     }
     assert_eq!(client.replicated.store().index(), index);
-    let (status, body) =
-        deploy(CONTAINER, &json!({"Image": "127.0.0.1:1/app:2", "Env": ["A=1"], "Args": ["b"]})).await;
+    let (status, body) = deploy(
+        CONTAINER,
+        &json!({"Image": "127.0.0.1:1/app:2", "Env": ["A=1"], "Args": ["b"]}),
+    )
+    .await;
     assert_eq!(status, StatusCode::OK, "{body}");
     assert_eq!(contents(&client).await, json!(["key.v2", "site.v2"]));
-    assert_eq!(client.replicated.store().revisions("shop").next_back().unwrap().user, "ci");
+    assert_eq!(
+        client
+            .replicated
+            .store()
+            .revisions("shop")
+            .next_back()
+            .unwrap()
+            .user,
+        "ci"
+    );
     let (_, body) = deploy("", &json!({"Secrets": []})).await;
-    assert!(body.contains("change the secrets"), "the first version has been rotated: {body}");
+    assert!(
+        body.contains("change the secrets"),
+        "the first version has been rotated: {body}"
+    );
 
     let mounts = json!([{"Type": "volume", "Source": "external", "Target": "/a"}]);
     let mut mounting = stack("Mg==");

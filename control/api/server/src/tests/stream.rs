@@ -3,9 +3,9 @@
 use mesh_agent::samples;
 use mesh_api::mesh::{Object, ObjectKind, Rollout, WatchEvent};
 use mesh_convert::peers::Peers;
-use mesh_core::object::{Node, NodeState, Task, TaskState};
 use mesh_core::store::{Transaction, Write};
-use mesh_core::time::Timestamp;
+use mesh_model::object::{Node, NodeState, Task, TaskState};
+use mesh_model::time::Timestamp;
 use mesh_raft::StoreAccess;
 
 use super::fake_daemon::Client;
@@ -18,7 +18,11 @@ impl Lines {
     async fn read_snapshot(&mut self) -> (Vec<WatchEvent>, u64, Vec<String>) {
         let mut events = Vec::new();
         loop {
-            match self.next::<WatchEvent>().await.expect("the watch should send a snapshot") {
+            match self
+                .next::<WatchEvent>()
+                .await
+                .expect("the watch should send a snapshot")
+            {
                 WatchEvent::Synced { index, present } => return (events, index, present),
                 event => events.push(event),
             }
@@ -40,12 +44,20 @@ async fn watch_endpoint_sends_snapshot_followed_by_changes() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(kinds, [ObjectKind::Node, ObjectKind::Network], "the first node and the ingress network");
+    assert_eq!(
+        kinds,
+        [ObjectKind::Node, ObjectKind::Network],
+        "the first node and the ingress network"
+    );
     assert_eq!(present.len(), 2);
 
     let made = client.post("/services/create", WEB).await;
     match lines.next().await {
-        Some(WatchEvent::Put { index: at, object: Object::Service(service), .. }) => {
+        Some(WatchEvent::Put {
+            index: at,
+            object: Object::Service(service),
+            ..
+        }) => {
             assert_eq!(service.id, made["ID"].as_str().unwrap());
             assert_eq!(at, index + 1);
         }
@@ -53,7 +65,11 @@ async fn watch_endpoint_sends_snapshot_followed_by_changes() {
     }
     client.ask("DELETE", "/services/web", "").await;
     match lines.next().await {
-        Some(WatchEvent::Delete { kind: ObjectKind::Service, id, .. }) => {
+        Some(WatchEvent::Delete {
+            kind: ObjectKind::Service,
+            id,
+            ..
+        }) => {
             assert_eq!(id, made["ID"].as_str().unwrap());
         }
         other => panic!("{other:?}"),
@@ -65,9 +81,15 @@ async fn watch_reports_leader_change() {
     let client = Client::manager();
     let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=node").await;
     lines.read_snapshot().await;
-    client.replicated.peers.send_replace(Peers { leader: Some(2), ..Peers::default() });
+    client.replicated.peers.send_replace(Peers {
+        leader: Some(2),
+        ..Peers::default()
+    });
     match lines.next().await {
-        Some(WatchEvent::Put { object: Object::Node(node), .. }) => {
+        Some(WatchEvent::Put {
+            object: Object::Node(node),
+            ..
+        }) => {
             assert!(!node.manager_status.expect("a manager").leader);
         }
         other => panic!("{other:?}"),
@@ -81,7 +103,16 @@ async fn watch_stream_can_be_resumed_from_given_log_index() {
     client.post("/services/create", WEB).await;
     let path = format!("/mesh/v1/watch?since={index}");
     let (events, later, present) = Lines::open(&client, &path).await.read_snapshot().await;
-    assert!(matches!(&events[..], [WatchEvent::Put { object: Object::Service(_), .. }]), "{events:?}");
+    assert!(
+        matches!(
+            &events[..],
+            [WatchEvent::Put {
+                object: Object::Service(_),
+                ..
+            }]
+        ),
+        "{events:?}"
+    );
     assert_eq!(present.len(), before.len() + 1);
 
     client.ask("DELETE", "/services/web", "").await;
@@ -106,7 +137,10 @@ async fn watch_events_can_be_filtered_by_kind_and_service() {
     );
     assert_eq!(present.len(), 1);
     assert_eq!(client.refusal("GET", "/mesh/v1/watch?kinds=pod", "").await.0, 400);
-    assert_eq!(client.refusal("GET", "/mesh/v1/watch?service=nope", "").await.0, 404);
+    assert_eq!(
+        client.refusal("GET", "/mesh/v1/watch?service=nope", "").await.0,
+        404
+    );
 }
 
 #[tokio::test]
@@ -117,7 +151,9 @@ async fn slow_watch_client_receives_all_objects() {
     // Simulate a slow client: while the watch response is not being read, make more changes than the server's queues
     // can hold.
     for number in 0..200 {
-        client.post("/services/create", &WEB.replace("web", &format!("s{number}"))).await;
+        client
+            .post("/services/create", &WEB.replace("web", &format!("s{number}")))
+            .await;
     }
     let mut known = std::collections::BTreeSet::new();
     while known.len() < 200 {
@@ -170,7 +206,10 @@ async fn rollout_omits_outdated_tasks_after_service_update() {
         host_ports: Vec::new(),
         ..samples::task(1, 1)
     };
-    let create = Transaction { at: Timestamp::ZERO, writes: vec![Write::create(made.into())] };
+    let create = Transaction {
+        at: Timestamp::ZERO,
+        writes: vec![Write::create(made.into())],
+    };
     client.replicated.apply(&create).unwrap();
 
     let mut lines = Lines::open(&client, "/mesh/v1/services/web/rollout?follow=1").await;
@@ -182,7 +221,9 @@ async fn rollout_omits_outdated_tasks_after_service_update() {
     let path = format!("/services/web/update?version={}", shown["Version"]["Index"]);
     client.post(&path, &spec.to_string()).await;
     while !lines.next::<Rollout>().await.unwrap().replicas.is_empty() {}
-    let current = client.get("/tasks?filters=%7B%22_up-to-date%22%3A%5B%22true%22%5D%7D").await;
+    let current = client
+        .get("/tasks?filters=%7B%22_up-to-date%22%3A%5B%22true%22%5D%7D")
+        .await;
     assert_eq!(current.as_array().map(Vec::len), Some(0), "{current}");
 }
 
@@ -190,7 +231,12 @@ async fn rollout_omits_outdated_tasks_after_service_update() {
 async fn rollout_does_not_count_task_that_waits_for_its_node() {
     let client = Client::manager();
     let mounts = r#"{"Image":"mesh/whoami:1","Mounts":[{"Type":"volume","Source":"data","Target":"/data"}]}"#;
-    client.post("/services/create", &WEB.replace(r#"{"Image":"mesh/whoami:1"}"#, mounts)).await;
+    client
+        .post(
+            "/services/create",
+            &WEB.replace(r#"{"Image":"mesh/whoami:1"}"#, mounts),
+        )
+        .await;
     let store = client.replicated.store();
     let service = store.service_by_name("web").unwrap();
     let mut made = Task {
@@ -207,12 +253,18 @@ async fn rollout_does_not_count_task_that_waits_for_its_node() {
     let recorded =
         mesh_core::command::record_volume(&store, "data", node, |_| true, Timestamp::ZERO, entropy);
     client.replicated.apply(&recorded).unwrap();
-    let create = Transaction { at: Timestamp::ZERO, writes: vec![Write::create(made.into())] };
+    let create = Transaction {
+        at: Timestamp::ZERO,
+        writes: vec![Write::create(made.into())],
+    };
     client.replicated.apply(&create).unwrap();
     for (state, waits) in [(NodeState::Down, true), (NodeState::Ready, false)] {
         let mut changed = Node::clone(client.replicated.store().node(node).unwrap());
         changed.status.state = state;
-        let update = Transaction { at: Timestamp::ZERO, writes: vec![Write::update(changed.into())] };
+        let update = Transaction {
+            at: Timestamp::ZERO,
+            writes: vec![Write::update(changed.into())],
+        };
         client.replicated.apply(&update).unwrap();
         let (is_counted, error) = first_replica(&client).await;
         let reported = (!is_counted, !error.is_empty());
@@ -228,7 +280,9 @@ async fn running_task_waits_for_the_address_of_its_first_port_or_route() {
         (r#""Labels":{"mesh.http":"example.com:80"}"#, Some("gateway")),
     ] {
         let client = Client::manager();
-        client.post("/services/create", &format!("{{{setting},{}", &WEB[1..])).await;
+        client
+            .post("/services/create", &format!("{{{setting},{}", &WEB[1..]))
+            .await;
         let mut task = samples::task(1, 1);
         task.status.state = TaskState::Running;
         client.add_task(task);
@@ -240,7 +294,13 @@ async fn running_task_waits_for_the_address_of_its_first_port_or_route() {
 
 /// Returns whether the only task of `web` counts as running, and its error.
 async fn first_replica(client: &Client) -> (bool, String) {
-    let mut rollout: Rollout =
-        Lines::open(client, "/mesh/v1/services/web/rollout").await.next().await.unwrap();
-    (rollout.progress[0].contains(": 1 out of"), rollout.replicas.remove(0).error)
+    let mut rollout: Rollout = Lines::open(client, "/mesh/v1/services/web/rollout")
+        .await
+        .next()
+        .await
+        .unwrap();
+    (
+        rollout.progress[0].contains(": 1 out of"),
+        rollout.replicas.remove(0).error,
+    )
 }

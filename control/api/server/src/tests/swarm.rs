@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use axum::http::StatusCode;
 use mesh_convert::peers::Peers;
-use mesh_core::object::Node;
 use mesh_core::store::{Transaction, Write};
+use mesh_model::object::Node;
 use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 
@@ -50,11 +50,19 @@ async fn swarm_settings_round_trip() {
 #[tokio::test]
 async fn unlock_key_changes_when_autolock_is_enabled_or_rotation_is_requested() {
     let client = Client::manager();
-    let key = || async { client.get("/swarm/unlockkey").await["UnlockKey"].as_str().unwrap().to_owned() };
+    let key = || async {
+        client.get("/swarm/unlockkey").await["UnlockKey"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
     assert_eq!(key().await, "", "the key should be empty without autolock");
     let unprotected_key = client.replicated.store().cluster().unwrap().unlock_key.clone();
     let swarm = client.get("/swarm").await;
-    let path = format!("/swarm/update?version={}&rotateManagerUnlockKey=true", swarm["Version"]["Index"]);
+    let path = format!(
+        "/swarm/update?version={}&rotateManagerUnlockKey=true",
+        swarm["Version"]["Index"]
+    );
     let (status, message) = client.refusal("POST", &path, &swarm["Spec"].to_string()).await;
     assert_eq!(status, 400);
     assert_eq!(
@@ -62,15 +70,27 @@ async fn unlock_key_changes_when_autolock_is_enabled_or_rotation_is_requested() 
         "invalid value for rotateManagerUnlockKey: cannot rotate because autolock is not turned on"
     );
 
-    update(&client, "", |spec| spec["EncryptionConfig"]["AutoLockManagers"] = json!(true)).await;
+    update(&client, "", |spec| {
+        spec["EncryptionConfig"]["AutoLockManagers"] = json!(true);
+    })
+    .await;
     let first = key().await;
-    assert!(first.starts_with("SWMKEY-1-") && first != unprotected_key.expose(), "{first}");
-    update(&client, "", |spec| spec["Dispatcher"]["HeartbeatPeriod"] = json!(3_000_000_000_i64)).await;
+    assert!(
+        first.starts_with("SWMKEY-1-") && first != unprotected_key.expose(),
+        "{first}"
+    );
+    update(&client, "", |spec| {
+        spec["Dispatcher"]["HeartbeatPeriod"] = json!(3_000_000_000_i64);
+    })
+    .await;
     assert_eq!(key().await, first, "an unrelated update must keep the key");
     update(&client, "&rotateManagerUnlockKey=true", |_| {}).await;
     let second = key().await;
     assert!(second.starts_with("SWMKEY-1-") && second != first);
-    update(&client, "", |spec| spec["EncryptionConfig"]["AutoLockManagers"] = json!(false)).await;
+    update(&client, "", |spec| {
+        spec["EncryptionConfig"]["AutoLockManagers"] = json!(false);
+    })
+    .await;
     assert_eq!(key().await, "");
 }
 
@@ -78,12 +98,19 @@ async fn unlock_key_changes_when_autolock_is_enabled_or_rotation_is_requested() 
 async fn cluster_version_is_upgraded_only_after_backup_is_saved() {
     const FINALIZE: &str = "/mesh/v1/upgrade/finalize";
     let client = Client::manager();
-    assert_eq!(client.post(FINALIZE, "").await["Backup"], Value::Null, "there is nothing to finalize yet");
+    assert_eq!(
+        client.post(FINALIZE, "").await["Backup"],
+        Value::Null,
+        "there is nothing to finalize yet"
+    );
     let store = client.replicated.store();
     let version = store.cluster_version();
     let mut node = Node::clone(store.nodes().next().unwrap());
     node.description.versions.max = version + 1;
-    let upgraded = Transaction { writes: vec![Write::update(node.into())], ..Transaction::default() };
+    let upgraded = Transaction {
+        writes: vec![Write::update(node.into())],
+        ..Transaction::default()
+    };
     client.replicated.apply(&upgraded).unwrap();
 
     *client.replicated.alarm.lock().unwrap() = Some("disk full".to_owned());
@@ -98,7 +125,14 @@ async fn cluster_version_is_upgraded_only_after_backup_is_saved() {
 #[tokio::test]
 async fn locked_manager_rejects_requests_and_checks_unlock_key() {
     let client = Client::new(Membership::Locked);
-    for path in ["/nodes", "/services", "/swarm", "/swarm/unlockkey", "/events", "/mesh/v1/watch"] {
+    for path in [
+        "/nodes",
+        "/services",
+        "/swarm",
+        "/swarm/unlockkey",
+        "/events",
+        "/mesh/v1/watch",
+    ] {
         let (status, message) = client.refusal("GET", path, "").await;
         assert_eq!(
             (status, message.as_str()),
@@ -119,15 +153,30 @@ async fn locked_manager_rejects_requests_and_checks_unlock_key() {
     let key = |text: &str| json!({"UnlockKey": text}).to_string();
     let other = UNLOCK_KEY.replace("-AAA", "-BBB");
     for (body, status, expected) in [
-        (key(&other), 400, "swarm could not be unlocked: invalid key provided"),
-        (key("x"), 400, "invalid unlock key: the key does not begin with SWMKEY-1-"),
+        (
+            key(&other),
+            400,
+            "swarm could not be unlocked: invalid key provided",
+        ),
+        (
+            key("x"),
+            400,
+            "invalid unlock key: the key does not begin with SWMKEY-1-",
+        ),
         ("{}".to_owned(), 400, "invalid unlock key"),
     ] {
         let (found, message) = client.refusal("POST", "/swarm/unlock", &body).await;
-        assert_eq!((found, message.starts_with(expected)), (status, true), "{message}");
+        assert_eq!(
+            (found, message.starts_with(expected)),
+            (status, true),
+            "{message}"
+        );
         assert!(!message.contains("BBB"), "the error must not echo the key");
     }
-    assert_eq!(client.ask("POST", "/swarm/unlock", &key(UNLOCK_KEY)).await.0, StatusCode::OK);
+    assert_eq!(
+        client.ask("POST", "/swarm/unlock", &key(UNLOCK_KEY)).await.0,
+        StatusCode::OK
+    );
     let open = Client::manager();
     let refusal = open.refusal("POST", "/swarm/unlock", &key(UNLOCK_KEY)).await;
     assert_eq!(refusal, (409, "swarm is not locked".to_owned()));
@@ -143,7 +192,13 @@ async fn root_ca_is_rotated_when_force_rotate_counter_is_changed() {
     let swarm = client.get("/swarm").await;
     assert_eq!(swarm["RootRotationInProgress"], false);
     let info = &swarm["TLSInfo"];
-    assert!(info["TrustRoot"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----\n"), "{info}");
+    assert!(
+        info["TrustRoot"]
+            .as_str()
+            .unwrap()
+            .starts_with("-----BEGIN CERTIFICATE-----\n"),
+        "{info}"
+    );
     let node = client.get("/nodes/n1").await;
     assert_eq!(
         node["Description"]["TLSInfo"], *info,
@@ -162,9 +217,15 @@ async fn dry_run_of_force_new_cluster_returns_a_preview() {
         json!({"Dropped": [{"Addr": "192.0.2.12:2377"}, {}], "Uncertain": 2,
             "Index": client.replicated.store().index(), "Nodes": 1, "Services": 0, "Networks": 1, "Tasks": 0})
     );
-    assert_eq!(client.post("/swarm/init", &body).await, "0000000000000000000000001");
+    assert_eq!(
+        client.post("/swarm/init", &body).await,
+        "0000000000000000000000001"
+    );
     let (status, message) = client.refusal("POST", "/swarm/init?dryRun=1", "{}").await;
-    assert_eq!((status, message.as_str()), (400, "invalid value for dryRun: requires ForceNewCluster"));
+    assert_eq!(
+        (status, message.as_str()),
+        (400, "invalid value for dryRun: requires ForceNewCluster")
+    );
 }
 
 #[tokio::test]
@@ -173,10 +234,19 @@ async fn manager_status_follows_raft_state() {
     let status = || async { client.get("/nodes/n1").await["ManagerStatus"].clone() };
     let seen = |leader, is_local_leader, recently_active: &[u64]| {
         let recently_active: BTreeSet<u64> = recently_active.iter().copied().collect();
-        client.replicated.peers.send_replace(Peers { leader, is_local_leader, recently_active });
+        client.replicated.peers.send_replace(Peers {
+            leader,
+            is_local_leader,
+            recently_active,
+        });
     };
     for (leader, is_local_leader, recently_active, expected) in [
-        (Some(1), true, vec![], json!({"Leader": true, "Reachability": "reachable"})),
+        (
+            Some(1),
+            true,
+            vec![],
+            json!({"Leader": true, "Reachability": "reachable"}),
+        ),
         (Some(2), true, vec![1], json!({"Reachability": "reachable"})),
         (Some(2), true, vec![], json!({"Reachability": "unreachable"})),
         (Some(2), false, vec![2], json!({"Reachability": "unknown"})),
@@ -201,7 +271,9 @@ async fn node_list_filters_behave_as_in_docker() {
         (r#"{"node.label":["zone=a"]}"#, 0),
         (r#"{"label":["x"]}"#, 0),
     ] {
-        let listed = client.get(&format!("/nodes?filters={}", super::engine::escape(filter))).await;
+        let listed = client
+            .get(&format!("/nodes?filters={}", super::engine::escape(filter)))
+            .await;
         assert_eq!(listed.as_array().unwrap().len(), found, "{filter}");
     }
     for (filter, expected) in [

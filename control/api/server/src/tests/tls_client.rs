@@ -27,7 +27,10 @@ pub async fn listen(client: &Client) -> SocketAddr {
     let addr = socket.local_addr().unwrap();
     tokio::spawn(tls::serve(
         client.api.clone(),
-        TlsListener { socket, names: vec!["mesh.example".to_owned()] },
+        TlsListener {
+            socket,
+            names: vec!["mesh.example".to_owned()],
+        },
     ));
     addr
 }
@@ -50,7 +53,11 @@ impl TestUser {
         let created = client.post("/mesh/v1/users", &body.to_string()).await;
         let [root, certificate] =
             ["RootCertificate", "Certificate"].map(|field| created[field].as_str().unwrap().to_owned());
-        Self { root, certificate, key: request.key_pem }
+        Self {
+            root,
+            certificate,
+            key: request.key_pem,
+        }
     }
 
     /// Opens a TLS connection, and verifies the server's certificate for `name`.
@@ -78,17 +85,31 @@ impl TestUser {
 
     /// Sends one request on a new connection.
     pub async fn send(&self, addr: SocketAddr, request: Request<Body>) -> hyper::Result<Response> {
-        Ok(self.connect(addr).await.send_request(request).await?.map(Body::new))
+        Ok(self
+            .connect(addr)
+            .await
+            .send_request(request)
+            .await?
+            .map(Body::new))
     }
 }
 
 /// Builds a request from a method and a path, such as `GET /info`.
 pub fn request(call: &str, body: &str) -> Request<Body> {
     let (method, path) = call.split_once(' ').unwrap();
-    Request::builder().method(method).uri(path).header("host", "meshd").body(body.to_owned().into()).unwrap()
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "meshd")
+        .body(body.to_owned().into())
+        .unwrap()
 }
 
 pub async fn text(response: Response) -> String {
-    String::from_utf8_lossy(&axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap())
-        .into_owned()
+    String::from_utf8_lossy(
+        &axum::body::to_bytes(response.into_body(), usize::MAX)
+            .await
+            .unwrap(),
+    )
+    .into_owned()
 }

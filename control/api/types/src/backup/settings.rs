@@ -27,7 +27,9 @@ const GENERAL: [&str; 8] = [
 /// The words by which the variables of restic and of the storage providers' libraries select a program.
 const PROGRAM_WORDS: [&str; 3] = ["CLI", "COMMAND", "EXECUTABLES"];
 /// The words by which such variables name a path, or a section of a file.
-const PATH_WORDS: [&str; 8] = ["BUNDLE", "CACERT", "CERT", "CONFIG", "DIR", "FILE", "PATH", "PROFILE"];
+const PATH_WORDS: [&str; 8] = [
+    "BUNDLE", "CACERT", "CERT", "CONFIG", "DIR", "FILE", "PATH", "PROFILE",
+];
 
 /// The extended options that may be set, apart from `connections`, which every kind of storage has.
 const OPTIONS: [&str; 15] = [
@@ -121,7 +123,11 @@ impl RepositoryAccess {
                 if backend == self.backend() && (key == "connections" || OPTIONS.contains(&name)) =>
             {
                 // restic splits the argument at commas, so a comma would start another option.
-                if is_word(value, "._-") { Ok(()) } else { Err(Refused::Value) }
+                if is_word(value, "._-") {
+                    Ok(())
+                } else {
+                    Err(Refused::Value)
+                }
             }
             _ => Err(Refused::Unrelated),
         }
@@ -130,7 +136,10 @@ impl RepositoryAccess {
 
 /// Returns whether `text` is not empty, and has only ASCII letters, digits and the characters in `punctuation`.
 fn is_word(text: &str, punctuation: &str) -> bool {
-    !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
 }
 
 #[cfg(test)]
@@ -138,7 +147,10 @@ mod tests {
     use super::*;
 
     fn at(location: &str) -> RepositoryAccess {
-        RepositoryAccess { location: location.to_owned(), ..RepositoryAccess::default() }
+        RepositoryAccess {
+            location: location.to_owned(),
+            ..RepositoryAccess::default()
+        }
     }
 
     #[test]
@@ -156,7 +168,11 @@ mod tests {
             ("s3:host/a", "AWS_CONFIG_FILE=a", Err(Refused::Unrelated)),
             ("s3:host/a", "RESTIC_PASSWORD_COMMAND", Err(Refused::Program)),
             ("azure:a:/", "AZURE_FORCE_CLI_CREDENTIAL", Err(Refused::Program)),
-            ("gs:a:/", "GOOGLE_EXTERNAL_ACCOUNT_ALLOW_EXECUTABLES", Err(Refused::Program)),
+            (
+                "gs:a:/",
+                "GOOGLE_EXTERNAL_ACCOUNT_ALLOW_EXECUTABLES",
+                Err(Refused::Program),
+            ),
             ("s3:host/a", "AWS_SHARED_CREDENTIALS_FILE", Err(Refused::Path)),
             ("s3:host/a", "AWS_WEB_IDENTITY_TOKEN_FILE", Err(Refused::Path)),
             ("azure:a:/", "AZURE_CLIENT_CERTIFICATE_PATH", Err(Refused::Path)),
@@ -174,7 +190,12 @@ mod tests {
             ("rest:http://host", "s3.region", "eu", Err(Refused::Unrelated)),
             ("sftp:host:a", "sftp.command", "sh", Err(Refused::Program)),
             ("sftp:host:a", "sftp.args", "-v", Err(Refused::Program)),
-            ("sftp:host:a", "sftp.connections", "1,sftp.command=sh", Err(Refused::Value)),
+            (
+                "sftp:host:a",
+                "sftp.connections",
+                "1,sftp.command=sh",
+                Err(Refused::Value),
+            ),
         ] {
             assert_eq!(at(location).check_option(name, value), expected, "{name}={value}");
         }

@@ -11,8 +11,12 @@ pub const DIRECTORY: u32 = 1 << 31;
 pub const LINK: u32 = 1 << 27;
 
 /// Pairs of stat(2) file type and Go mode flags, for block devices, character devices, FIFOs and sockets.
-const OTHER_FILE_TYPES: [(u32, u32); 4] =
-    [(0o060_000, 1 << 26), (0o020_000, 1 << 26 | 1 << 21), (0o010_000, 1 << 25), (0o140_000, 1 << 24)];
+const OTHER_FILE_TYPES: [(u32, u32); 4] = [
+    (0o060_000, 1 << 26),
+    (0o020_000, 1 << 26 | 1 << 21),
+    (0o010_000, 1 << 25),
+    (0o140_000, 1 << 24),
+];
 
 /// Pairs of stat(2) mode bit and Go mode flag, for setuid, setgid and sticky.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
@@ -37,9 +41,16 @@ pub fn go_mode(mode: u32) -> u32 {
     let kind = match mode & 0o170_000 {
         0o040_000 => DIRECTORY,
         0o120_000 => LINK,
-        other => OTHER_FILE_TYPES.iter().find(|(kind, _)| *kind == other).map_or(0, |(_, flags)| *flags),
+        other => OTHER_FILE_TYPES
+            .iter()
+            .find(|(kind, _)| *kind == other)
+            .map_or(0, |(_, flags)| *flags),
     };
-    let special = SPECIAL_BITS.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, flag)| flag).sum::<u32>();
+    let special = SPECIAL_BITS
+        .iter()
+        .filter(|(bit, _)| mode & bit != 0)
+        .map(|(_, flag)| flag)
+        .sum::<u32>();
     kind | special | mode & 0o777
 }
 

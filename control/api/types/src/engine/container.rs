@@ -146,7 +146,10 @@ pub struct ContainerConfig {
     pub hostname: String,
     pub user: String,
     /// Set of exposed ports, such as `80/tcp`.
-    #[expect(clippy::zero_sized_map_values, reason = "Go encodes a set as a map of empty objects")]
+    #[expect(
+        clippy::zero_sized_map_values,
+        reason = "Go encodes a set as a map of empty objects"
+    )]
     pub exposed_ports: BTreeMap<String, Empty>,
     pub tty: bool,
     pub open_stdin: bool,
@@ -158,7 +161,10 @@ pub struct ContainerConfig {
     pub healthcheck: Option<Healthcheck>,
     pub image: String,
     /// Set of paths that the image declares as volumes.
-    #[expect(clippy::zero_sized_map_values, reason = "Go encodes a set as a map of empty objects")]
+    #[expect(
+        clippy::zero_sized_map_values,
+        reason = "Go encodes a set as a map of empty objects"
+    )]
     pub volumes: BTreeMap<String, Empty>,
     pub working_dir: String,
     pub entrypoint: Vec<String>,

@@ -198,7 +198,10 @@ impl Mount {
     /// Returns `None` for a volume with a driver other than `local` or with driver options, because such a volume may
     /// use shared storage such as NFS.
     pub fn node_volume(&self) -> Option<&str> {
-        let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+        let driver = self
+            .volume_options
+            .as_ref()
+            .and_then(|options| options.driver_config.as_ref());
         let is_local =
             driver.is_none_or(|it| matches!(it.name.as_str(), "" | "local") && it.options.is_empty());
         (self.kind == "volume" && !self.source.is_empty() && is_local).then_some(&self.source)

@@ -95,7 +95,10 @@ mod tests {
 
     #[test]
     fn debug_output_hides_secret_data() {
-        let spec = ContentSpec { data: Some(Base64("aHVudGVyMg==".to_owned())), ..ContentSpec::default() };
+        let spec = ContentSpec {
+            data: Some(Base64("aHVudGVyMg==".to_owned())),
+            ..ContentSpec::default()
+        };
         assert!(!format!("{spec:?}").contains("aHVu"));
         assert_eq!(serde_json::to_value(&spec).unwrap()["Data"], "aHVudGVyMg==");
     }

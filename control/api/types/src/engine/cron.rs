@@ -57,13 +57,24 @@ impl ScheduleStatus {
     /// Describes the latest runs, such as `failed 2 hours ago, 1 skipped`. `now` is in seconds since the Unix epoch.
     pub fn describe_last(&self, now: i64) -> String {
         let ended = self.last_run.as_ref().map(|run| {
-            let result = if run.error.is_some() { "failed" } else { "succeeded" };
-            format!("{result} {} ago", human_duration(now - second(&run.ended_at)).to_lowercase())
+            let result = if run.error.is_some() {
+                "failed"
+            } else {
+                "succeeded"
+            };
+            format!(
+                "{result} {} ago",
+                human_duration(now - second(&run.ended_at)).to_lowercase()
+            )
         });
         let skipped = (self.recent_skips > 0).then(|| format!("{} skipped", self.recent_skips));
         let running = self.running.then(|| "running now".to_owned());
         let parts: Vec<_> = [ended, skipped, running].into_iter().flatten().collect();
-        if parts.is_empty() { "never".to_owned() } else { parts.join(", ") }
+        if parts.is_empty() {
+            "never".to_owned()
+        } else {
+            parts.join(", ")
+        }
     }
 }
 

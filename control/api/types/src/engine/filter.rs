@@ -29,7 +29,9 @@ pub enum FilterError {
 impl Filters {
     /// Parses the `filters` parameter. An empty string or `null` means no filters. Fails on malformed JSON.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        let syntax_error = || FilterError::Syntax { text: text.chars().take(64).collect() };
+        let syntax_error = || FilterError::Syntax {
+            text: text.chars().take(64).collect(),
+        };
         if matches!(text, "" | "null") {
             return Ok(Self::default());
         }
@@ -45,7 +47,10 @@ impl Filters {
 
     /// Adds a value to a filter.
     pub fn add(&mut self, name: &str, value: &str) {
-        self.0.entry(name.to_owned()).or_default().insert(value.to_owned());
+        self.0
+            .entry(name.to_owned())
+            .or_default()
+            .insert(value.to_owned());
     }
 
     /// Returns an error if a filter's name is not in `known`.
@@ -63,8 +68,16 @@ impl Filters {
 
     /// Returns an error if `is_valid` rejects a value of the filter `name`.
     pub fn check_each(&self, name: &str, is_valid: impl Fn(&str) -> bool) -> Result<(), FilterError> {
-        match self.get(name).into_iter().flatten().find(|value| !is_valid(value)) {
-            Some(value) => Err(FilterError::Value { name: name.to_owned(), value: value.clone() }),
+        match self
+            .get(name)
+            .into_iter()
+            .flatten()
+            .find(|value| !is_valid(value))
+        {
+            Some(value) => Err(FilterError::Value {
+                name: name.to_owned(),
+                value: value.clone(),
+            }),
             None => Ok(()),
         }
     }
@@ -101,13 +114,18 @@ impl Filters {
     /// Returns whether an object's `labels` meet all conditions of the filter `name`. Each condition has the form `KEY`
     /// or `KEY=VALUE`.
     pub fn labels(&self, name: &str, labels: &super::Map) -> bool {
-        self.get(name).is_none_or(|values| values.iter().all(|wanted| label_matches(wanted, labels)))
+        self.get(name)
+            .is_none_or(|values| values.iter().all(|wanted| label_matches(wanted, labels)))
     }
 
     /// Returns whether an object with `labels` should be pruned: it must match all `label` filters and no `label!`
     /// filter.
     pub fn prunes(&self, labels: &super::Map) -> bool {
-        let kept = self.get("label!").into_iter().flatten().any(|unwanted| label_matches(unwanted, labels));
+        let kept = self
+            .get("label!")
+            .into_iter()
+            .flatten()
+            .any(|unwanted| label_matches(unwanted, labels));
         self.labels("label", labels) && !kept
     }
 
@@ -147,7 +165,13 @@ fn filter_values(values: Value) -> Option<Vec<String>> {
                 _ => None,
             })
             .collect::<Option<Vec<_>>>()
-            .map(|items| items.into_iter().filter(|(_, on)| *on).map(|(key, _)| key).collect()),
+            .map(|items| {
+                items
+                    .into_iter()
+                    .filter(|(_, on)| *on)
+                    .map(|(key, _)| key)
+                    .collect()
+            }),
         _ => None,
     }
 }
@@ -158,7 +182,10 @@ mod tests {
 
     #[test]
     fn filter_values_are_accepted_as_json_array_or_object() {
-        for text in [r#"{"name":["web","db"]}"#, r#"{"name":{"web":true,"db":true,"x":false}}"#] {
+        for text in [
+            r#"{"name":["web","db"]}"#,
+            r#"{"name":{"web":true,"db":true,"x":false}}"#,
+        ] {
             let filters = Filters::parse(text).unwrap();
             let names: Vec<_> = filters.get("name").unwrap().iter().map(String::as_str).collect();
             assert_eq!(names, ["db", "web"], "{text}");
@@ -168,11 +195,23 @@ mod tests {
 
     #[test]
     fn malformed_and_unknown_filters_are_rejected() {
-        for text in ["{", "[]", r#"{"name":"web"}"#, r#"{"name":[1]}"#, r#"{"name":{"a":1}}"#] {
-            assert!(matches!(Filters::parse(text), Err(FilterError::Syntax { .. })), "{text}");
+        for text in [
+            "{",
+            "[]",
+            r#"{"name":"web"}"#,
+            r#"{"name":[1]}"#,
+            r#"{"name":{"a":1}}"#,
+        ] {
+            assert!(
+                matches!(Filters::parse(text), Err(FilterError::Syntax { .. })),
+                "{text}"
+            );
         }
         let filters = Filters::parse(r#"{"bad":["x"]}"#).unwrap();
-        assert_eq!(filters.check(&["name"]).unwrap_err().to_string(), "Invalid filter 'bad'");
+        assert_eq!(
+            filters.check(&["name"]).unwrap_err().to_string(),
+            "Invalid filter 'bad'"
+        );
     }
 
     #[test]

@@ -37,14 +37,26 @@ pub struct DiscreteResource {
 impl GenericResource {
     /// Creates a discrete resource with `value` units.
     pub fn discrete(kind: &str, value: i64) -> Self {
-        let discrete = DiscreteResource { kind: kind.to_owned(), value };
-        Self { discrete_resource_spec: Some(discrete), ..Self::default() }
+        let discrete = DiscreteResource {
+            kind: kind.to_owned(),
+            value,
+        };
+        Self {
+            discrete_resource_spec: Some(discrete),
+            ..Self::default()
+        }
     }
 
     /// Creates a resource that is identified by name, such as one specific GPU. `kind` is the type of the resource, and
     /// `value` is its name.
     pub fn named(kind: &str, value: &str) -> Self {
-        let named = NamedResource { kind: kind.to_owned(), value: value.to_owned() };
-        Self { named_resource_spec: Some(named), ..Self::default() }
+        let named = NamedResource {
+            kind: kind.to_owned(),
+            value: value.to_owned(),
+        };
+        Self {
+            named_resource_spec: Some(named),
+            ..Self::default()
+        }
     }
 }

@@ -8,6 +8,27 @@ use serde_json::Value;
 use super::Map;
 use crate::blank;
 
+/// The option of a bridge network that gives the default address of published ports.
+pub const HOST_BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+
+/// Returns what to do instead, if an option of a bridge network restricts access in a way that an overlay would not.
+pub fn restriction_advice(option: &str, value: &str, is_internal: bool) -> Option<&'static str> {
+    let is_off = ["false", "0", "f"]
+        .iter()
+        .any(|it| value.eq_ignore_ascii_case(it));
+    match option.strip_prefix("com.docker.network.bridge.")? {
+        "host_binding_ipv4" if !matches!(value, "0.0.0.0" | "::") => Some(
+            "restrict each service's ports with the label mesh.loopback-ports, or list their clients in mesh.clients",
+        ),
+        "enable_icc" if is_off => Some("give the network's services the label mesh.allow=none"),
+        _ if is_internal => None,
+        "enable_ip_masquerade" if is_off => Some("make the network internal"),
+        "inhibit_ipv4" if !is_off => Some("make the network internal"),
+        "gateway_mode_ipv4" if !value.starts_with("nat") => Some("make the network internal"),
+        _ => None,
+    }
+}
+
 /// The driver name of all cluster networks.
 pub const OVERLAY: &str = "overlay";
 

@@ -185,7 +185,10 @@ pub struct ServiceSpec {
 
 impl ServiceSpec {
     pub fn image(&self) -> &str {
-        self.task_template.container_spec.as_ref().map_or("", |container| &container.image)
+        self.task_template
+            .container_spec
+            .as_ref()
+            .map_or("", |container| &container.image)
     }
 
     /// Returns whether the service publishes `port` only on 127.0.0.1.
@@ -199,13 +202,20 @@ impl ServiceSpec {
     pub fn shared_volumes(services: &[Self]) -> Vec<&str> {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         for spec in services {
-            let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+            let mounts = spec
+                .task_template
+                .container_spec
+                .iter()
+                .flat_map(|container| &container.mounts);
             for name in mounts.filter_map(|mount| mount.node_volume()) {
                 users.entry(name).or_default().push(spec);
             }
         }
-        let is_global =
-            |it: &&Self| it.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some());
+        let is_global = |it: &&Self| {
+            it.mode
+                .as_ref()
+                .is_some_and(|it| it.global.is_some() || it.global_job.is_some())
+        };
         users.retain(|_, users| {
             users.iter().any(|it| it.name != users[0].name) && !users.iter().all(is_global)
         });

@@ -124,7 +124,10 @@ impl Stats {
     /// Returns the CPU usage since the previous sample, as a percentage of one CPU.
     pub fn cpu_percent(&self) -> f64 {
         let (now, then) = (&self.cpu_stats, &self.precpu_stats);
-        let used = now.cpu_usage.total_usage.saturating_sub(then.cpu_usage.total_usage);
+        let used = now
+            .cpu_usage
+            .total_usage
+            .saturating_sub(then.cpu_usage.total_usage);
         let passed = now.system_cpu_usage.saturating_sub(then.system_cpu_usage);
         percent(used, passed) * f64::from(now.online_cpus)
     }
@@ -134,7 +137,9 @@ impl Stats {
         let MemoryStats { usage, stats, .. } = &self.memory_stats;
         // Look up the size of the inactive page cache. It is called `total_inactive_file` in cgroup v1 and
         // `inactive_file` in cgroup v2.
-        let idle = stats.get("total_inactive_file").or_else(|| stats.get("inactive_file"));
+        let idle = stats
+            .get("total_inactive_file")
+            .or_else(|| stats.get("inactive_file"));
         usage.checked_sub(idle.copied().unwrap_or(0)).unwrap_or(*usage)
     }
 
@@ -146,22 +151,35 @@ impl Stats {
     /// Returns the bytes `[received, sent]`, summed over all interfaces.
     pub fn network(&self) -> [u64; 2] {
         let sum = |bytes: fn(&InterfaceStats) -> u64| self.networks.values().map(bytes).sum();
-        [sum(|interface| interface.rx_bytes), sum(|interface| interface.tx_bytes)]
+        [
+            sum(|interface| interface.rx_bytes),
+            sum(|interface| interface.tx_bytes),
+        ]
     }
 
     /// Returns the bytes `[read, written]`, summed over all block devices.
     pub fn disks(&self) -> [u64; 2] {
         ["read", "write"].map(|direction| {
             let entries = self.blkio_stats.io_service_bytes_recursive.iter();
-            entries.filter(|entry| entry.op.eq_ignore_ascii_case(direction)).map(|entry| entry.value).sum()
+            entries
+                .filter(|entry| entry.op.eq_ignore_ascii_case(direction))
+                .map(|entry| entry.value)
+                .sum()
         })
     }
 }
 
 /// Returns `part` as a percentage of `whole`, or 0 if `whole` is 0.
-#[expect(clippy::cast_precision_loss, reason = "the result is displayed with only two decimal places")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "the result is displayed with only two decimal places"
+)]
 fn percent(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 * 100.0 }
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 / whole as f64 * 100.0
+    }
 }
 
 #[cfg(test)]
@@ -171,20 +189,30 @@ mod tests {
     #[test]
     fn cpu_and_memory_usage_match_docker_formulas() {
         let cpu = |total_usage, system_cpu_usage| CpuStats {
-            cpu_usage: CpuUsage { total_usage, ..CpuUsage::default() },
+            cpu_usage: CpuUsage {
+                total_usage,
+                ..CpuUsage::default()
+            },
             system_cpu_usage,
             online_cpus: 4,
             ..CpuStats::default()
         };
-        let memory_stats =
-            MemoryStats { usage: 300, limit: 1000, stats: [("inactive_file".to_owned(), 50)].into() };
+        let memory_stats = MemoryStats {
+            usage: 300,
+            limit: 1000,
+            stats: [("inactive_file".to_owned(), 50)].into(),
+        };
         let stats = Stats {
             cpu_stats: cpu(150, 5000),
             precpu_stats: cpu(50, 1000),
             memory_stats,
             ..Stats::default()
         };
-        assert!((stats.cpu_percent() - 10.0).abs() < 1e-9, "{}", stats.cpu_percent());
+        assert!(
+            (stats.cpu_percent() - 10.0).abs() < 1e-9,
+            "{}",
+            stats.cpu_percent()
+        );
         assert_eq!(stats.memory(), 250);
         assert!((stats.memory_percent() - 25.0).abs() < 1e-9);
         assert!(Stats::default().cpu_percent().abs() < 1e-9);

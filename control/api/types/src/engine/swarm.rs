@@ -53,7 +53,12 @@ pub struct EncryptionStatus {
 
 impl Default for EncryptionStatus {
     fn default() -> Self {
-        Self { stage: "off".to_owned(), reason: String::new(), waiting: Vec::new(), down_nodes: Vec::new() }
+        Self {
+            stage: "off".to_owned(),
+            reason: String::new(),
+            waiting: Vec::new(),
+            down_nodes: Vec::new(),
+        }
     }
 }
 

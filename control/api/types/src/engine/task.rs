@@ -82,9 +82,32 @@ pub struct TaskStatus {
     /// The kind of `err`, if it is known. Docker does not have this field.
     #[serde(skip_serializing_if = "blank")]
     pub cause: Option<TaskCause>,
+    /// The managers' verdict on the task. Docker and mesh 0.4.0 do not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub condition: Option<TaskCondition>,
     #[serde(skip_serializing_if = "blank")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,
+}
+
+/// The condition of a task, which also depends on the task's node and service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskCondition {
+    Serving,
+    /// The task served when its node, which is down, last reported.
+    Unconfirmed,
+    Starting,
+    /// The task does not serve, for the reason in its error.
+    Waiting,
+    Stopping,
+    Stopped,
+    /// The task has exited with status 0, as it should.
+    Finished,
+    /// The task has ended although it should keep running, even if it has exited with status 0.
+    Failed,
+    /// A condition of a newer daemon.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The kind of a task's error.

@@ -52,7 +52,11 @@ pub struct PeerPath {
 impl PeerPath {
     /// Returns the peer's hostname, or its number if the hostname is not known.
     pub fn peer_name(&self) -> &str {
-        if self.peer.is_empty() { &self.address } else { &self.peer }
+        if self.peer.is_empty() {
+            &self.address
+        } else {
+            &self.peer
+        }
     }
 
     /// Names the peer and its address. A number from 240.0.0.0/8 is internal, and appears only if the name is unknown.
@@ -76,7 +80,11 @@ impl PeerPath {
 
     /// Returns the MTU, or `-` if it has not been measured.
     pub fn mtu_text(&self) -> String {
-        if self.mtu == 0 { "-".to_owned() } else { self.mtu.to_string() }
+        if self.mtu == 0 {
+            "-".to_owned()
+        } else {
+            self.mtu.to_string()
+        }
     }
 
     /// Describes whether task traffic is encrypted. `partly` means that only encrypted networks use the tunnel.
@@ -97,7 +105,12 @@ mod tests {
     #[test]
     fn assigned_number_is_shown_only_without_name() {
         let shown = |name: &str| {
-            PeerPath { peer: name.into(), address: "240.0.0.1".into(), ..PeerPath::default() }.describe_peer()
+            PeerPath {
+                peer: name.into(),
+                address: "240.0.0.1".into(),
+                ..PeerPath::default()
+            }
+            .describe_peer()
         };
         assert_eq!([shown("n2"), shown("")], ["n2", "240.0.0.1"]);
     }

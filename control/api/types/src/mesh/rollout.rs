@@ -53,7 +53,7 @@ pub enum RolloutState {
 
 /// The reason for a state. For `Complete`: `Finished`, `JobComplete`, `Scheduled` or `NoEligibleNode`. For `Held` and
 /// `Failed`: `Canary`, `CanaryUndecided` or `Paused`. For `Failed` also: `RolledBack`, `TaskFailed`, `KeepsFailing`,
-/// `NotListening`, `Dependency`, `RunFailed` or `Superseded`.
+/// `NotListening`, `Dependency`, `RunFailed`, `Superseded`, or `NoEligibleNode` if the service has a port or a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutReason {
     Finished,
@@ -85,4 +85,6 @@ pub struct ReplicaProgress {
     pub state: String,
     /// The reason why the task is not running, or an empty string.
     pub error: String,
+    /// Whether the task has the spec and serves.
+    pub is_ready: bool,
 }

@@ -20,6 +20,8 @@ pub struct StackRequest {
     pub attachable: BTreeMap<String, bool>,
     /// The volumes whose files several tasks share, in addition to those that several services mount.
     pub shared_volumes: Vec<String>,
+    /// Whether a file declares version 3. Replicas then share a new volume only if it has the label `mesh.scope`.
+    pub declares_version_3: bool,
     /// The git commit of the files, for the history.
     pub commit: String,
     /// A `StackOptions`.

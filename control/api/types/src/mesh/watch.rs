@@ -51,7 +51,10 @@ pub enum WatchEvent {
 impl WatchEvent {
     /// Returns whether more events follow that belong to the same atomic change of the cluster state.
     pub fn has_more(&self) -> bool {
-        matches!(self, Self::Put { more: true, .. } | Self::Delete { more: true, .. })
+        matches!(
+            self,
+            Self::Put { more: true, .. } | Self::Delete { more: true, .. }
+        )
     }
 
     /// Sets the `more` flag, which indicates that the next event belongs to the same atomic change.

@@ -5,7 +5,10 @@ use crate::testing::Counting;
 
 fn keys(entropy: &mut Counting) -> ManagerKeys {
     let node_pem = Zeroizing::new("-----BEGIN PRIVATE KEY-----".to_owned());
-    ManagerKeys { data: DataKeys::create(entropy), node_pem }
+    ManagerKeys {
+        data: DataKeys::create(entropy),
+        node_pem,
+    }
 }
 
 fn same(one: &ManagerKeys, other: &ManagerKeys) -> bool {
@@ -19,7 +22,9 @@ fn reread(file: &KeyFile) -> KeyFile {
 
 #[test]
 fn unlock_key_round_trips_in_swarm_format() {
-    let key = UnlockKey(Zeroizing::new(std::array::from_fn(|index| u8::try_from(index).unwrap())));
+    let key = UnlockKey(Zeroizing::new(std::array::from_fn(|index| {
+        u8::try_from(index).unwrap()
+    })));
     let text = key.to_string();
     // Swarm uses Go's `base64.RawStdEncoding`: the standard alphabet without padding.
     assert_eq!(text, "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8");
@@ -49,7 +54,10 @@ fn locked_file_requires_correct_unlock_key() {
     assert_eq!(file.open().unwrap_err(), LockError::Locked);
     assert_eq!(file.unlock_key().unwrap_err(), LockError::Locked);
     let wrong = file.unlock(&UnlockKey::new(&mut entropy)).unwrap_err();
-    assert_eq!(wrong.to_string(), "swarm could not be unlocked: invalid key provided");
+    assert_eq!(
+        wrong.to_string(),
+        "swarm could not be unlocked: invalid key provided"
+    );
     assert!(same(&file.unlock(&key).unwrap(), &keys));
     // The serialized key file must not contain the protected keys or the unlock key in plaintext.
     let bytes = file.to_bytes();
@@ -85,7 +93,10 @@ fn corrupt_key_file_is_distinguished_from_wrong_unlock_key() {
     let mut entropy = Counting::default();
     let (keys, key) = (keys(&mut entropy), UnlockKey::new(&mut entropy));
     for autolock in [true, false] {
-        let bytes = KeyFile::encrypt(&keys, &key, autolock, &mut entropy).unwrap().to_bytes().to_vec();
+        let bytes = KeyFile::encrypt(&keys, &key, autolock, &mut entropy)
+            .unwrap()
+            .to_bytes()
+            .to_vec();
         let read = |bytes: &[u8]| match KeyFile::from_bytes(bytes)? {
             file if file.is_locked() => file.unlock(&key),
             file => file.open(),
@@ -101,7 +112,10 @@ fn corrupt_key_file_is_distinguished_from_wrong_unlock_key() {
             changed[bit / 8] ^= 1 << (bit % 8);
             match read(&changed) {
                 Ok(found) => {
-                    assert!((check..check + CHECK_LEN).contains(&(bit / 8)) && same(&found, &keys), "{bit}");
+                    assert!(
+                        (check..check + CHECK_LEN).contains(&(bit / 8)) && same(&found, &keys),
+                        "{bit}"
+                    );
                 }
                 // Only a change to the byte at offset `lock` may cause a `WrongKey` error. That byte specifies whether
                 // the file contains its unlock key. If it changes, the parser reads all later fields at the wrong

@@ -1,7 +1,7 @@
 //! Tests for renewal scheduling and for validity checks under clock skew.
 
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role;
 use rustls::pki_types::pem::PemObject;
 
 use super::*;
@@ -12,7 +12,13 @@ const DAY: i64 = 24 * HOUR;
 
 fn identity(not_before: i64, not_after: i64) -> PeerIdentity {
     let (node, cluster) = (NodeId::from_bits(1), ClusterId::from_bits(2));
-    PeerIdentity { node, role: Role::Worker, cluster, not_before, not_after }
+    PeerIdentity {
+        node,
+        role: Role::Worker,
+        cluster,
+        not_before,
+        not_after,
+    }
 }
 
 #[test]
@@ -59,12 +65,18 @@ fn renewal_time_is_derived_from_hash_of_certificate_and_salt() {
     let plan = RenewalSchedule::plan(&one, 7).unwrap();
     assert_eq!(plan, RenewalSchedule::plan(&one, 7).unwrap());
     assert_ne!(plan, RenewalSchedule::plan(&one, 8).unwrap());
-    assert_ne!(plan, RenewalSchedule::plan(&certificate(NODE_CERTIFICATE_VALIDITY), 7).unwrap());
+    assert_ne!(
+        plan,
+        RenewalSchedule::plan(&certificate(NODE_CERTIFICATE_VALIDITY), 7).unwrap()
+    );
     // `notBefore` is backdated by an hour, but renewal is scheduled from the real issue time. So even a one-hour
     // certificate must not be due for renewal as soon as it is issued.
     let short = RenewalSchedule::plan(&certificate(Duration::from_hours(1)), 7).unwrap();
     let issued_at = UnixSeconds::from(now);
-    assert!((issued_at.0 + HOUR / 2..=issued_at.0 + HOUR * 4 / 5).contains(&short.due.0), "{short:?}");
+    assert!(
+        (issued_at.0 + HOUR / 2..=issued_at.0 + HOUR * 4 / 5).contains(&short.due.0),
+        "{short:?}"
+    );
 }
 
 #[test]
@@ -76,12 +88,18 @@ fn certificate_validation_tolerates_one_hour_of_clock_skew() {
     let late = UnixSeconds(100 * DAY + HOUR + 1);
     assert_eq!(
         peer.check_validity(late),
-        Err(PeerRejection::Expired { expires_at: peer.expires_at(), now: late })
+        Err(PeerRejection::Expired {
+            expires_at: peer.expires_at(),
+            now: late
+        })
     );
     let early = UnixSeconds(10 * DAY - HOUR - 1);
     assert_eq!(
         peer.check_validity(early),
-        Err(PeerRejection::NotYetValid { issued_at: peer.issued_at(), now: early })
+        Err(PeerRejection::NotYetValid {
+            issued_at: peer.issued_at(),
+            now: early
+        })
     );
     assert_eq!(peer.issued_at(), UnixSeconds(10 * DAY + HOUR));
 }
@@ -93,7 +111,9 @@ fn error_for_clock_skew_contains_local_and_remote_time() {
         assert_eq!(check_clock_skew(ours, UnixSeconds(theirs)), Ok(()));
     }
     for theirs in [ours.0 - HOUR - 1, ours.0 + HOUR + 1] {
-        let message = check_clock_skew(ours, UnixSeconds(theirs)).unwrap_err().to_string();
+        let message = check_clock_skew(ours, UnixSeconds(theirs))
+            .unwrap_err()
+            .to_string();
         for clock in [ours, UnixSeconds(theirs)] {
             assert!(message.contains(&clock.to_string()), "{message}");
         }

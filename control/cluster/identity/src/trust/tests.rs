@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_core::spec::Role;
+use mesh_model::spec::Role;
 
 use super::*;
 use crate::authority::CertificateAuthority;
@@ -27,11 +27,20 @@ impl Cluster {
         let trust = TrustBundle::single(old.root().clone());
         let manager = ReloadableTls::new(&node(&old, 1, Role::Manager), trust.clone()).unwrap();
         let worker = ReloadableTls::new(&node(&old, 2, Role::Worker), trust).unwrap();
-        Self { old, new, both, manager, worker }
+        Self {
+            old,
+            new,
+            both,
+            manager,
+            worker,
+        }
     }
 
     fn connect(&self) -> Handshake {
-        let (client, server) = (self.worker.client_config().unwrap(), self.manager.server_config().unwrap());
+        let (client, server) = (
+            self.worker.client_config().unwrap(),
+            self.manager.server_config().unwrap(),
+        );
         run_handshake(Arc::new(client), Arc::new(server), b"secret")
     }
 
@@ -48,7 +57,10 @@ impl Cluster {
 
 #[track_caller]
 fn assert_connected(outcome: &Handshake) {
-    assert_eq!((outcome.client.clone(), outcome.server.as_deref()), (Ok(()), Ok(b"secret".as_slice())));
+    assert_eq!(
+        (outcome.client.clone(), outcome.server.as_deref()),
+        (Ok(()), Ok(b"secret".as_slice()))
+    );
 }
 
 #[test]
@@ -60,8 +72,17 @@ fn handshakes_succeed_throughout_root_rotation() {
     // changes its trusted roots first. If bit 1 is set, the manager switches its certificate first.
     for manager_first in [0b00, 0b01, 0b10, 0b11] {
         let cluster = Cluster::new();
-        let renewed = [node(&cluster.new, 1, Role::Manager), node(&cluster.new, 2, Role::Worker)];
-        let live = |first: bool| if first { (&cluster.manager, 0) } else { (&cluster.worker, 1) };
+        let renewed = [
+            node(&cluster.new, 1, Role::Manager),
+            node(&cluster.new, 2, Role::Worker),
+        ];
+        let live = |first: bool| {
+            if first {
+                (&cluster.manager, 0)
+            } else {
+                (&cluster.worker, 1)
+            }
+        };
         let order = |step: u8| {
             let first = manager_first >> step & 1 == 1;
             [live(first), live(!first)]
@@ -77,7 +98,8 @@ fn handshakes_succeed_throughout_root_rotation() {
             assert_connected(&cluster.join(&cluster.old));
         }
         for (side, _) in order(0) {
-            side.set_trust(TrustBundle::single(cluster.new.root().clone())).unwrap();
+            side.set_trust(TrustBundle::single(cluster.new.root().clone()))
+                .unwrap();
             assert_connected(&cluster.connect());
         }
         assert_connected(&cluster.join(&cluster.new));
@@ -89,7 +111,9 @@ fn handshakes_succeed_throughout_root_rotation() {
 fn cross_signed_chain_verifies_against_old_root() {
     let cluster = Cluster::new();
     cluster.manager.set_trust(cluster.both.clone()).unwrap();
-    cluster.manager.set_identity(&node(&cluster.new, 1, Role::Manager));
+    cluster
+        .manager
+        .set_identity(&node(&cluster.new, 1, Role::Manager));
     assert_connected(&cluster.connect());
     assert_connected(&cluster.join(&cluster.old));
     assert_connected(&cluster.join(&cluster.new));
@@ -98,8 +122,13 @@ fn cross_signed_chain_verifies_against_old_root() {
 #[test]
 fn old_root_is_rejected_after_rotation() {
     let cluster = Cluster::new();
-    cluster.manager.set_trust(TrustBundle::single(cluster.new.root().clone())).unwrap();
-    cluster.manager.set_identity(&node(&cluster.new, 1, Role::Manager));
+    cluster
+        .manager
+        .set_trust(TrustBundle::single(cluster.new.root().clone()))
+        .unwrap();
+    cluster
+        .manager
+        .set_identity(&node(&cluster.new, 1, Role::Manager));
     cluster.worker.set_trust(cluster.both.clone()).unwrap();
     assert!(cluster.connect().server.is_err());
 }
@@ -121,7 +150,11 @@ fn invalid_trust_bundles_are_rejected() {
         assert_eq!(TrustBundle::from_pem(&bundle.to_pem()).unwrap(), bundle);
     }
     let two = root(&old).pem().to_owned() + root(&new).pem();
-    for text in ["", two.as_str(), "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"] {
+    for text in [
+        "",
+        two.as_str(),
+        "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
+    ] {
         assert!(TrustBundle::from_pem(text).is_err(), "{text}");
     }
 }

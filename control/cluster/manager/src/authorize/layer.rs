@@ -13,9 +13,9 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::Stream;
 use hyper::body::Frame;
-use mesh_core::id::ClusterId;
 use mesh_core::store::{Change, Delta};
 use mesh_identity::UnixSeconds;
+use mesh_model::id::ClusterId;
 use mesh_raft::Raft;
 use mesh_rpc::listener::Peer;
 use tokio::sync::watch;
@@ -38,7 +38,11 @@ impl Authorizer {
     /// Creates the authorizer for a manager of `cluster`.
     pub fn new(cluster: ClusterId, raft: Raft) -> Self {
         let departures = raft.watch_changes(is_removal_or_demotion);
-        Self { cluster, raft, departures }
+        Self {
+            cluster,
+            raft,
+            departures,
+        }
     }
 
     fn admit(&self, request: &Request) -> Result<Authorized, Denied> {
@@ -49,13 +53,21 @@ impl Authorizer {
             on_behalf: request.headers().get(ON_BEHALF_OF),
         };
         let (store, leader) = (self.raft.store(), self.raft.status().borrow().leader);
-        let view = View { cluster: self.cluster, store: &store, leader };
+        let view = View {
+            cluster: self.cluster,
+            store: &store,
+            leader,
+        };
         admit(view, call, UnixSeconds::from(SystemTime::now()))
     }
 
     fn guard(&self, admitted: Arc<Authorized>) -> CallGuard {
         let departures = WatchStream::from_changes(self.departures.clone());
-        CallGuard { admitted, raft: self.raft.clone(), departures }
+        CallGuard {
+            admitted,
+            raft: self.raft.clone(),
+            departures,
+        }
     }
 }
 
@@ -84,12 +96,19 @@ pub async fn authorize(State(authorizer): State<Authorizer>, mut request: Reques
     if let Some(caller) = admitted.caller {
         request.extensions_mut().insert(caller);
     }
-    let abort_mode =
-        if request.uri().path().starts_with(API_PREFIX) { AbortMode::BodyError } else { AbortMode::Trailers };
-    let (request_guard, response_guard) =
-        (authorizer.guard(Arc::clone(&admitted)), authorizer.guard(admitted));
+    let abort_mode = if request.uri().path().starts_with(API_PREFIX) {
+        AbortMode::BodyError
+    } else {
+        AbortMode::Trailers
+    };
+    let (request_guard, response_guard) = (
+        authorizer.guard(Arc::clone(&admitted)),
+        authorizer.guard(admitted),
+    );
     let request = request.map(|body| Body::new(GuardedBody::new(body, request_guard, AbortMode::BodyError)));
-    next.run(request).await.map(|body| Body::new(GuardedBody::new(body, response_guard, abort_mode)))
+    next.run(request)
+        .await
+        .map(|body| Body::new(GuardedBody::new(body, response_guard, abort_mode)))
 }
 
 /// A guard that rechecks the authorization of a running RPC whenever a node is removed or demoted.
@@ -133,7 +152,11 @@ struct GuardedBody {
 impl GuardedBody {
     fn new(body: Body, guard: CallGuard, abort_mode: AbortMode) -> Self {
         let guard = (!guard.admitted.requirements.is_empty()).then_some(guard);
-        Self { body, guard, abort_mode }
+        Self {
+            body,
+            guard,
+            abort_mode,
+        }
     }
 
     fn ended(&mut self, denied: Denied) -> Result<Frame<Bytes>, axum::Error> {

@@ -9,7 +9,7 @@ use axum::body::Body;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mesh_core::spec::Role;
+use mesh_model::spec::Role;
 use mesh_raft::{RaftRole, RaftStatus};
 use mesh_rpc::client::{self, Liveness};
 use rustls::ClientConfig;
@@ -83,7 +83,11 @@ impl LeaderConnection {
             }
             cancel.send_replace(true);
         });
-        Ok(Self { leader, sender, opened: Instant::now() })
+        Ok(Self {
+            leader,
+            sender,
+            opened: Instant::now(),
+        })
     }
 
     /// Returns a request sender if this connection goes to `leader`, is open, and is younger than [`MAX_AGE`].
@@ -100,7 +104,9 @@ async fn leader_replaced(mut role: watch::Receiver<RaftStatus>, leader: u64) {
             || state.leader.is_some_and(|known| known != leader)
     };
     loop {
-        let lost = role.wait_for(|state| other(state) || state.leader.is_none()).await;
+        let lost = role
+            .wait_for(|state| other(state) || state.leader.is_none())
+            .await;
         if lost.map_or(true, |state| other(&state)) {
             return;
         }
@@ -144,7 +150,11 @@ mod tests {
     use super::*;
 
     fn state(role: RaftRole, leader: Option<u64>) -> RaftStatus {
-        RaftStatus { role, leader, ..RaftStatus::default() }
+        RaftStatus {
+            role,
+            leader,
+            ..RaftStatus::default()
+        }
     }
 
     #[tokio::test]

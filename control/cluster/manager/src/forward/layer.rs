@@ -16,8 +16,14 @@ const SOURCE: &str = "mesh-source";
 
 /// Returns the address of the original caller of a call that has passed [`forward_to_leader`].
 pub(crate) fn source<T>(request: &tonic::Request<T>) -> Option<Source> {
-    let peer = Peer { identity: None, addr: request.metadata().get(SOURCE)?.to_str().ok()?.parse().ok()? };
-    Some(Source { addr: peer.addr.ip().to_canonical(), is_direct: peer.direct_address().is_some() })
+    let peer = Peer {
+        identity: None,
+        addr: request.metadata().get(SOURCE)?.to_str().ok()?.parse().ok()?,
+    };
+    Some(Source {
+        addr: peer.addr.ip().to_canonical(),
+        is_direct: peer.direct_address().is_some(),
+    })
 }
 
 /// Handles a call locally if this manager is the leader, and forwards it to the leader otherwise.

@@ -20,13 +20,21 @@ impl HistoryFollower {
     pub fn new(raft: Raft) -> Self {
         let changes = raft.commits();
         let history = History::new(&raft.store());
-        Self { raft, changes, history }
+        Self {
+            raft,
+            changes,
+            history,
+        }
     }
 
     /// Creates a recorder that continues the store's history after this manager has lost leadership. `history` was
     /// recorded while this manager was the leader. `changes` yields the commits that are not in `history` yet.
     pub fn after_term(raft: Raft, changes: CommitStream, history: History) -> Self {
-        Self { raft, changes, history }
+        Self {
+            raft,
+            changes,
+            history,
+        }
     }
 
     /// Records commits until this manager becomes the leader, and then returns `true`. Returns `false` if Raft stops or

@@ -2,9 +2,10 @@
 //! therefore cannot delay other nodes' heartbeats or exhaust memory.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::Input;
@@ -48,7 +49,13 @@ impl Inbox {
     /// Creates an inbox and the receiver from which the leader reads.
     pub fn new() -> (Self, mpsc::Receiver<Queued>) {
         let (inputs, queued) = mpsc::channel(CAPACITY);
-        (Self { inputs, quotas: Arc::default() }, queued)
+        (
+            Self {
+                inputs,
+                quotas: Arc::default(),
+            },
+            queued,
+        )
     }
 
     /// Queues an input from `node`. Waits if the queue already holds `NODE_QUOTA` inputs from that node. Fails if the
@@ -60,13 +67,25 @@ impl Inbox {
     /// Waits until the quota of `node` has space for a message of `bytes` bytes. Call this before decoding the message,
     /// because the decoded value can be many times larger.
     pub async fn reserve(&self, node: NodeId, bytes: usize) -> Result<OwnedSemaphorePermit, Ended> {
-        let units = u32::try_from(1 + bytes / INPUT_BYTES).unwrap_or(u32::MAX).min(NODE_QUOTA);
-        self.quota(node).inputs.acquire_many_owned(units).await.map_err(|_| Ended)
+        let units = u32::try_from(1 + bytes / INPUT_BYTES)
+            .unwrap_or(u32::MAX)
+            .min(NODE_QUOTA);
+        self.quota(node)
+            .inputs
+            .acquire_many_owned(units)
+            .await
+            .map_err(|_| Ended)
     }
 
     /// Queues an input for which [`Self::reserve`] has returned `permit`. Fails if the leader's term has ended.
     pub async fn put_reserved(&self, permit: OwnedSemaphorePermit, input: Input) -> Result<(), Ended> {
-        self.inputs.send(Queued { input, _permit: Some(permit) }).await.map_err(|_| Ended)
+        self.inputs
+            .send(Queued {
+                input,
+                _permit: Some(permit),
+            })
+            .await
+            .map_err(|_| Ended)
     }
 
     /// Returns a semaphore with one permit for each byte of assignments that may be queued for `node`.
@@ -79,13 +98,16 @@ impl Inbox {
             inputs: Arc::new(Semaphore::new(NODE_QUOTA as usize)),
             unread_bytes: Arc::new(Semaphore::new(UNREAD_BYTES_MAX)),
         };
-        self.quotas.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_insert_with(new).clone()
+        self.quotas.lock().entry(node).or_insert_with(new).clone()
     }
 
     /// Queues an input from this manager. Such inputs do not count against a quota. Fails if the leader's term has
     /// ended.
     pub async fn put_local(&self, input: Input) -> Result<(), Ended> {
-        self.inputs.send(Queued { input, _permit: None }).await.map_err(|_| Ended)
+        self.inputs
+            .send(Queued { input, _permit: None })
+            .await
+            .map_err(|_| Ended)
     }
 
     /// Waits until the leader's term has ended.
@@ -97,8 +119,8 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use mesh_core::id::SessionId;
     use mesh_core::leader::Event;
+    use mesh_model::id::SessionId;
 
     use super::*;
 
@@ -107,13 +129,22 @@ mod tests {
         let (inbox, mut queued) = Inbox::new();
         let try_put = |node: u128| {
             let node = NodeId::from_bits(node);
-            let beat = Event::Heartbeat { node, session: SessionId::from_bits(1) };
+            let beat = Event::Heartbeat {
+                node,
+                session: SessionId::from_bits(1),
+            };
             inbox.put(node, Input::Event(beat)).now_or_never().is_some()
         };
-        assert_eq!((0..CAPACITY).take_while(|_| try_put(1)).count(), NODE_QUOTA as usize);
+        assert_eq!(
+            (0..CAPACITY).take_while(|_| try_put(1)).count(),
+            NODE_QUOTA as usize
+        );
         assert!(try_put(2));
         drop(queued.try_recv().unwrap());
-        assert!(try_put(1) && !try_put(1), "dequeuing one input should release exactly one permit");
+        assert!(
+            try_put(1) && !try_put(1),
+            "dequeuing one input should release exactly one permit"
+        );
     }
 
     #[test]

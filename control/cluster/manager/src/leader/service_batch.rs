@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::{Duration, Instant};
 
-use mesh_core::assignment::AssignmentChanges;
-use mesh_core::assignment::AssignmentUpdate::{self, Full, Increment};
-use mesh_core::id::SessionId;
+use mesh_model::assignment::AssignmentChanges;
+use mesh_model::assignment::AssignmentUpdate::{self, Full, Increment};
+use mesh_model::id::SessionId;
 
 /// Minimum interval between two batches of assignment updates.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -33,7 +33,10 @@ pub(super) struct ServiceBatch {
 impl ServiceBatch {
     /// Returns an empty batch. The first updates that are added to it may be sent without delay.
     pub fn new(now: Instant) -> Self {
-        Self { pending: BTreeMap::new(), next: now }
+        Self {
+            pending: BTreeMap::new(),
+            next: now,
+        }
     }
 
     /// Returns the updates that must be sent to `session` immediately.
@@ -47,9 +50,21 @@ impl ServiceBatch {
         };
         match (self.pending.get_mut(&session), update) {
             (_, update) if !is_batched => {
-                return self.pending.remove(&session).into_iter().chain([update]).collect();
+                return self
+                    .pending
+                    .remove(&session)
+                    .into_iter()
+                    .chain([update])
+                    .collect();
             }
-            (Some(Increment { to: end, changes: merged, .. }), Increment { to, changes, .. }) => {
+            (
+                Some(Increment {
+                    to: end,
+                    changes: merged,
+                    ..
+                }),
+                Increment { to, changes, .. },
+            ) => {
                 *end = to;
                 merged.services.extend(changes.services);
                 merged.service_names.extend(changes.service_names);
@@ -61,7 +76,11 @@ impl ServiceBatch {
 
     /// Returns the time until the pending updates are due, or `Duration::MAX` if there are none.
     pub fn wait(&self, now: Instant) -> Duration {
-        if self.pending.is_empty() { Duration::MAX } else { self.next.saturating_duration_since(now) }
+        if self.pending.is_empty() {
+            Duration::MAX
+        } else {
+            self.next.saturating_duration_since(now)
+        }
     }
 
     /// Removes and returns the pending updates, and schedules the next batch. The delay until that batch grows with
@@ -86,16 +105,20 @@ fn changes_only_services(changes: &mut AssignmentChanges) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::assignment::AssignmentSet;
-    use mesh_core::id::ServiceId;
-    use mesh_core::object::EndpointId;
+    use mesh_model::assignment::AssignmentSet;
+    use mesh_model::id::ServiceId;
+    use mesh_model::object::EndpointId;
 
     use super::*;
 
     const SESSION: SessionId = SessionId::from_bits(1);
 
     fn increment(to: u64, changes: AssignmentChanges) -> AssignmentUpdate {
-        AssignmentUpdate::Increment { from: to - 1, to, changes: Box::new(changes) }
+        AssignmentUpdate::Increment {
+            from: to - 1,
+            to,
+            changes: Box::new(changes),
+        }
     }
 
     /// Returns an incremental update to version `to` that changes one of seven services. The update removes the service
@@ -103,7 +126,13 @@ mod tests {
     fn service_change(to: u64) -> AssignmentUpdate {
         let name = (!to.is_multiple_of(3)).then(|| to.to_string());
         let service_names = [(ServiceId::from_bits((to % 7).into()), name)].into();
-        increment(to, AssignmentChanges { service_names, ..AssignmentChanges::default() })
+        increment(
+            to,
+            AssignmentChanges {
+                service_names,
+                ..AssignmentChanges::default()
+            },
+        )
     }
 
     #[test]
@@ -113,7 +142,10 @@ mod tests {
             let (mut batch, mut flushes) = (ServiceBatch::new(now), 0);
             let [mut batched, mut direct] = [(); 2].map(|()| (AssignmentSet::default(), 0));
             for version in 1..=2_000 {
-                direct.0.apply_update(&mut direct.1, service_change(version)).unwrap();
+                direct
+                    .0
+                    .apply_update(&mut direct.1, service_change(version))
+                    .unwrap();
                 assert_eq!(batch.push(SESSION, service_change(version)), []);
                 if batch.wait(now).is_zero() {
                     let update = batch.flush(now, services).remove(&SESSION).unwrap();
@@ -131,9 +163,18 @@ mod tests {
     fn updates_that_cannot_be_batched_are_sent_immediately_and_in_order() {
         let endpoints = [(EndpointId(1), None)].into();
         for update in [
-            increment(2, AssignmentChanges { endpoints, ..AssignmentChanges::default() }),
+            increment(
+                2,
+                AssignmentChanges {
+                    endpoints,
+                    ..AssignmentChanges::default()
+                },
+            ),
             increment(2, AssignmentChanges::default()),
-            AssignmentUpdate::Full { version: 2, set: Box::default() },
+            AssignmentUpdate::Full {
+                version: 2,
+                set: Box::default(),
+            },
         ] {
             let now = Instant::now();
             let mut batch = ServiceBatch::new(now);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::command::{AttachContainer, Refusal, RefusalKind, attach_container, remove_service};
-use mesh_core::id::{NodeId, ServiceId};
-use mesh_core::object::{Task, TaskState};
 use mesh_core::store::{Change, Delta, Store};
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::object::{Task, TaskState};
 use mesh_raft::{CommitStream, Raft, transact};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
@@ -60,11 +60,27 @@ impl Drop for ServiceCleanup {
 impl Attachments for AttachmentsService {
     async fn attach(&self, request: Request<AttachRequest>) -> Result<Response<AttachResponse>, Status> {
         let node = caller(&request)?.node;
-        let AttachRequest { networks, name, hostname, ports } = request.into_inner();
-        let ports = ports.map(|ports| open("the ports", Some(&ports))).transpose()?.unwrap_or_default();
-        let networks = networks.into_iter().map(|joined| (joined.network, joined.aliases)).collect();
+        let AttachRequest {
+            networks,
+            name,
+            hostname,
+            ports,
+        } = request.into_inner();
+        let ports = ports
+            .map(|ports| open("the ports", Some(&ports)))
+            .transpose()?
+            .unwrap_or_default();
+        let networks = networks
+            .into_iter()
+            .map(|joined| (joined.network, joined.aliases))
+            .collect();
         let hostname = Some(hostname).filter(|hostname| !hostname.is_empty());
-        let wanted = AttachContainer { name, hostname, networks, ports };
+        let wanted = AttachContainer {
+            name,
+            hostname,
+            networks,
+            ports,
+        };
         let commits = self.raft.commits();
         let (raft, admission) = (self.raft.clone(), Arc::clone(&self.admission).lock_owned().await);
         // Commit in a separate task, so that a cancelled call neither releases the lock early nor skips the cleanup.
@@ -76,11 +92,22 @@ impl Attachments for AttachmentsService {
             };
             let service = transact(&raft, attach).await.map_err(transact_status)?;
             drop(admission);
-            Ok::<_, Status>((service, ServiceCleanup { raft, service: Some(service) }))
+            Ok::<_, Status>((
+                service,
+                ServiceCleanup {
+                    raft,
+                    service: Some(service),
+                },
+            ))
         });
-        let (service, mut cleanup) =
-            created.await.map_err(|error| Status::unavailable(error.to_string()))??;
-        let started = timeout(START_TIMEOUT, wait_for_task(commits, service, || self.raft.store())).await;
+        let (service, mut cleanup) = created
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))??;
+        let started = timeout(
+            START_TIMEOUT,
+            wait_for_task(commits, service, || self.raft.store()),
+        )
+        .await;
         let late = |_| Status::unavailable("timed out waiting for the container's network sandbox to start");
         let task_id = started.map_err(late)??;
         cleanup.service = None;
@@ -143,7 +170,7 @@ mod tests {
     use std::sync::Arc;
 
     use mesh_core::testing::{VirtualCluster, service_spec};
-    use mesh_core::time::Timestamp;
+    use mesh_model::time::Timestamp;
     use mesh_raft::Committed;
     use tokio::sync::broadcast;
 
@@ -153,8 +180,16 @@ mod tests {
     async fn running_task_is_detected_even_if_commit_notifications_were_missed() {
         let mut cluster = VirtualCluster::new(1, 1);
         let service = cluster.create_service(service_spec("run", 1)).unwrap();
-        cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1).unwrap();
-        let task = cluster.store.service_tasks(service).next().unwrap().id.to_string();
+        cluster
+            .run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1)
+            .unwrap();
+        let task = cluster
+            .store
+            .service_tasks(service)
+            .next()
+            .unwrap()
+            .id
+            .to_string();
         let (sender, commits) = broadcast::channel(1);
         for index in 1..4 {
             sender
@@ -166,8 +201,10 @@ mod tests {
                 }))
                 .unwrap();
         }
-        let started =
-            timeout(Duration::from_secs(10), wait_for_task(commits, service, || cluster.store.clone()));
+        let started = timeout(
+            Duration::from_secs(10),
+            wait_for_task(commits, service, || cluster.store.clone()),
+        );
         assert_eq!(started.await.expect("the task is already running").unwrap(), task);
     }
 }

@@ -3,13 +3,13 @@
 use std::time::SystemTime;
 
 use mesh_core::command::record_certificate;
-use mesh_core::id::NodeId;
-use mesh_core::object::{Cluster, Node};
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_identity::{
     CertificateAuthority, IdentityError, PeerIdentity, RootDigest, TrustBundle, certificate_from_pem,
 };
+use mesh_model::id::NodeId;
+use mesh_model::object::{Cluster, Node};
+use mesh_model::spec::Role;
 use mesh_raft::Raft;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::certificates_server::Certificates;
@@ -30,7 +30,12 @@ pub fn sign(
 ) -> Result<String, Status> {
     let authority = authority(cluster).map_err(|error| Status::internal(error.to_string()))?;
     authority
-        .issue(request_pem, (node, role, cluster.id), now, cluster.spec.certificate_life)
+        .issue(
+            request_pem,
+            (node, role, cluster.id),
+            now,
+            cluster.spec.certificate_life,
+        )
         .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
@@ -43,16 +48,27 @@ pub fn renew(
     now: SystemTime,
 ) -> Result<RenewResponse, Status> {
     let (cluster, node) = cluster_and_node(store, node)?;
-    let certificate = sign(cluster, &request.certificate_request, node.id, certificate_role(node), now)?;
+    let certificate = sign(
+        cluster,
+        &request.certificate_request,
+        node.id,
+        certificate_role(node),
+        now,
+    )?;
     tracing::info!(node = %node.id, role = certificate_role(node).as_str(), "renewed node certificate");
-    Ok(RenewResponse { certificate, trust: cluster.trust.clone() })
+    Ok(RenewResponse {
+        certificate,
+        trust: cluster.trust.clone(),
+    })
 }
 
 /// Loads the root CA certificate and private key with which the cluster currently signs certificates. Fails if either
 /// is invalid or they do not match.
 pub fn authority(cluster: &Cluster) -> Result<CertificateAuthority, IdentityError> {
     let trust = TrustBundle::from_pem(&cluster.trust)?;
-    let root = trust.root(RootDigest(cluster.signer)).ok_or(IdentityError::KeyMismatch)?;
+    let root = trust
+        .root(RootDigest(cluster.signer))
+        .ok_or(IdentityError::KeyMismatch)?;
     CertificateAuthority::load(root.clone(), cluster.signing_key.expose())
 }
 
@@ -92,7 +108,10 @@ impl CertificatesService {
         if !self.raft.status().borrow().is_leader() {
             return Err(Status::unavailable("this manager is not the leader"));
         }
-        self.raft.read().await.map_err(|error| Status::unavailable(error.to_string()))
+        self.raft
+            .read()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))
     }
 }
 
@@ -100,15 +119,20 @@ fn cluster_and_node(store: &Store, id: NodeId) -> Result<(&Cluster, &Node), Stat
     let cluster = store
         .cluster()
         .ok_or_else(|| Status::unavailable("this manager has not received the cluster state yet"))?;
-    let node =
-        store.node(id).ok_or_else(|| Status::permission_denied("the node was removed from the cluster"))?;
+    let node = store
+        .node(id)
+        .ok_or_else(|| Status::permission_denied("the node was removed from the cluster"))?;
     Ok((cluster, node))
 }
 
 /// Returns the role for a node's certificate. A demoted node keeps the manager role until it has left Raft, so that its
 /// peers still accept its Raft messages.
 fn certificate_role(node: &Node) -> Role {
-    if node.manager.is_some() { Role::Manager } else { node.spec.role }
+    if node.manager.is_some() {
+        Role::Manager
+    } else {
+        node.spec.role
+    }
 }
 
 /// Returns the digest of the trusted root that signed the certificate `pem`. Fails if the certificate is untrusted or
@@ -119,9 +143,11 @@ fn issuer(cluster: &Cluster, node: NodeId, pem: &str) -> Result<RootDigest, Stat
     let peer = PeerIdentity::from_der(&certificate).map_err(invalid)?;
     let trust = TrustBundle::from_pem(&cluster.trust).map_err(|error| Status::internal(error.to_string()))?;
     let issuer = trust.issuer_of(&certificate).map_err(invalid)?;
-    issuer.filter(|_| peer.node == node && peer.cluster == cluster.id).ok_or_else(|| {
-        Status::permission_denied(
-            "the certificate does not belong to the calling node or is not trusted by the cluster",
-        )
-    })
+    issuer
+        .filter(|_| peer.node == node && peer.cluster == cluster.id)
+        .ok_or_else(|| {
+            Status::permission_denied(
+                "the certificate does not belong to the calling node or is not trusted by the cluster",
+            )
+        })
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_core::assignment::{AssignmentDigest, HeldTask};
-use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
 use mesh_core::leader::Source;
-use mesh_core::object::{NodeDescription, TaskStatus, VolumeReport};
-use mesh_core::version::{ClusterVersion, NeedsUpgrade};
+use mesh_model::assignment::{AssignmentDigest, HeldTask};
+use mesh_model::id::{NodeId, SessionId, TaskId};
+use mesh_model::object::{NodeDescription, TaskStatus, VolumeReport};
+use mesh_model::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
@@ -84,7 +84,9 @@ impl Outbound {
             limits::reached(ASSIGNMENTS, self.node);
             return Err(NotSent);
         };
-        self.queue.try_send((Ok(message), Some(permit))).map_err(|_| NotSent)
+        self.queue
+            .try_send((Ok(message), Some(permit)))
+            .map_err(|_| NotSent)
     }
 }
 
@@ -101,10 +103,14 @@ impl Dispatcher for DispatcherService {
         let leader = self.leader().await?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
-        first.iter().try_for_each(|kind| check_version(kind, self.raft.store().cluster_version()))?;
+        first
+            .iter()
+            .try_for_each(|kind| check_version(kind, self.raft.store().cluster_version()))?;
         let bytes = first.as_ref().map_or(0, payload_bytes);
         let Some(agent_message::Kind::Hello(hello)) = first else {
-            return Err(Status::invalid_argument("the first message of a session must be Hello"));
+            return Err(Status::invalid_argument(
+                "the first message of a session must be Hello",
+            ));
         };
         let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
         self.confirm().await?;
@@ -119,21 +125,38 @@ impl Dispatcher for DispatcherService {
         let not_leader = |Ended| Status::unavailable("this manager is no longer the leader");
         let permit = leader.reserve(peer.node, bytes).await.map_err(not_leader)?;
         let opened = opened(peer.node, session, source, &hello, Some(outbound))?;
-        leader.put_reserved(permit, Input::Opened(Box::new(opened))).await.map_err(not_leader)?;
+        leader
+            .put_reserved(permit, Input::Opened(Box::new(opened)))
+            .await
+            .map_err(not_leader)?;
         let raft = self.raft.clone();
         tracing::debug!("agent session opened");
         let forward = async move {
             // Forward the agent's messages to the leader's event loop. Stop early if the leader ends the session.
             ended
-                .run_until_cancelled(listen(peer.node, session, source, inbound, &leader, &queue, &raft))
+                .run_until_cancelled(listen(
+                    peer.node, session, source, inbound, &leader, &queue, &raft,
+                ))
                 .await;
             // Ignore a send error. Sending fails only if this manager's term as leader has ended, which closes all
             // sessions anyway.
-            let _ = leader.put(peer.node, Input::Closed { node: peer.node, session }).await;
+            let _ = leader
+                .put(
+                    peer.node,
+                    Input::Closed {
+                        node: peer.node,
+                        session,
+                    },
+                )
+                .await;
             tracing::debug!("agent session closed");
         };
         tokio::spawn(forward.in_current_span());
-        Ok(Response::new(ReceiverStream::new(messages).map(|(message, _permit)| message).boxed()))
+        Ok(Response::new(
+            ReceiverStream::new(messages)
+                .map(|(message, _permit)| message)
+                .boxed(),
+        ))
     }
 }
 
@@ -171,14 +194,23 @@ fn opened(
     outbound: Option<Outbound>,
 ) -> Result<Opened, Status> {
     let description: NodeDescription = envelope::open("the node's description", hello.description.as_ref())?;
-    if description.volumes.as_ref().is_some_and(VolumeReport::exceeds_limit) {
+    if description
+        .volumes
+        .as_ref()
+        .is_some_and(VolumeReport::exceeds_limit)
+    {
         limits::reached(NODE_REPORTS, node);
     }
-    let tasks: Option<Vec<HeldTask>> =
-        hello.tasks.as_ref().map(|tasks| envelope::open("the node's tasks", Some(tasks))).transpose()?;
+    let tasks: Option<Vec<HeldTask>> = hello
+        .tasks
+        .as_ref()
+        .map(|tasks| envelope::open("the node's tasks", Some(tasks)))
+        .transpose()?;
     if tasks.as_ref().is_some_and(|tasks| tasks.len() > STATUSES_MAX) {
         limits::reached(NODE_REPORTS, node);
-        return Err(Status::invalid_argument("the agent has listed more tasks than a node can have"));
+        return Err(Status::invalid_argument(
+            "the agent has listed more tasks than a node can have",
+        ));
     }
     Ok(Opened {
         node,
@@ -198,22 +230,33 @@ fn decode_digest(held: &proto::AssignmentDigest) -> Result<AssignmentDigest, Sta
     let digest = held.digest.as_slice().try_into();
     let digest =
         digest.map_err(|_| Status::invalid_argument("the assignment digest must be 32 bytes long"))?;
-    Ok(AssignmentDigest { version: held.version, digest })
+    Ok(AssignmentDigest {
+        version: held.version,
+        digest,
+    })
 }
 
 /// Parses an IP address from a request. `what` names the field in the `InvalidArgument` error.
 pub fn address(what: &str, text: &str) -> Result<IpAddr, Status> {
     let excerpt = &text[..text.floor_char_boundary(64)];
-    text.parse().map_err(|_| Status::invalid_argument(format!("invalid {what} {excerpt:?}")))
+    text.parse()
+        .map_err(|_| Status::invalid_argument(format!("invalid {what} {excerpt:?}")))
 }
 
 /// Returns the size of the parts of a message that can be large and reach the leader's inbox.
 fn payload_bytes(kind: &agent_message::Kind) -> usize {
     match kind {
-        agent_message::Kind::Hello(Hello { description, tasks, .. }) => {
-            description.iter().chain(tasks).map(|payload| payload.body.len()).sum()
-        }
-        agent_message::Kind::Statuses(Statuses { statuses: Some(payload), .. })
+        agent_message::Kind::Hello(Hello {
+            description, tasks, ..
+        }) => description
+            .iter()
+            .chain(tasks)
+            .map(|payload| payload.body.len())
+            .sum(),
+        agent_message::Kind::Statuses(Statuses {
+            statuses: Some(payload),
+            ..
+        })
         | agent_message::Kind::Reachable(Reachable { nodes: Some(payload) }) => payload.body.len(),
         agent_message::Kind::Unschedulable(Unschedulable { reason }) => reason.len(),
         _ => 0,
@@ -230,10 +273,23 @@ async fn listen(
     queue: &Queue,
     raft: &Raft,
 ) {
+    let status = raft.status();
     while let Some(kind) = next(&mut inbound, leader, queue).await {
-        let Ok(permit) = leader.reserve(node, payload_bytes(&kind)).await else { return };
+        if let agent_message::Kind::Heartbeat(Heartbeat { number, .. }) = kind {
+            let cannot_store = status.borrow().alarm.is_some();
+            let kind = Some(manager_message::Kind::Heartbeat(Heartbeat {
+                number,
+                cannot_store,
+            }));
+            // If the queue is full, the heartbeat reply is dropped. This is harmless, because the queued messages also
+            // show the agent that the manager is alive.
+            let _ = queue.try_send((Ok(ManagerMessage { kind }), None));
+        }
+        let Ok(permit) = leader.reserve(node, payload_bytes(&kind)).await else {
+            return;
+        };
         match check_version(&kind, raft.store().cluster_version())
-            .and_then(|()| to_input(node, session, source, kind, queue))
+            .and_then(|()| to_input(node, session, source, kind))
         {
             Ok(input) => {
                 if leader.put_reserved(permit, input).await.is_err() {
@@ -258,12 +314,16 @@ async fn listen(
 /// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
 fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<(), Status> {
     let reports = match kind {
-        agent_message::Kind::Hello(Hello { description, tasks, .. }) => [description, tasks],
+        agent_message::Kind::Hello(Hello {
+            description, tasks, ..
+        }) => [description, tasks],
         agent_message::Kind::Statuses(Statuses { statuses, .. }) => [statuses, &None],
         _ => return Ok(()),
     };
-    let checked =
-        reports.into_iter().flatten().try_for_each(|report| NeedsUpgrade::check(&report.body, version));
+    let checked = reports
+        .into_iter()
+        .flatten()
+        .try_for_each(|report| NeedsUpgrade::check(&report.body, version));
     checked.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
@@ -272,19 +332,12 @@ fn to_input(
     session: SessionId,
     source: Option<Source>,
     kind: agent_message::Kind,
-    queue: &Queue,
 ) -> Result<Input, Status> {
     Ok(match kind {
         agent_message::Kind::Hello(hello) => {
             Input::Opened(Box::new(opened(node, session, source, &hello, None)?))
         }
-        agent_message::Kind::Heartbeat(Heartbeat { number }) => {
-            let kind = Some(manager_message::Kind::Heartbeat(Heartbeat { number }));
-            // If the queue is full, the heartbeat reply is dropped. This is harmless, because the queued messages also
-            // show the agent that the manager is alive.
-            let _ = queue.try_send((Ok(ManagerMessage { kind }), None));
-            Input::Event(Event::Heartbeat { node, session })
-        }
+        agent_message::Kind::Heartbeat(_) => Input::Event(Event::Heartbeat { node, session }),
         agent_message::Kind::Statuses(Statuses { number, statuses }) => {
             let statuses: Vec<(TaskId, TaskStatus)> = envelope::open("task statuses", statuses.as_ref())?;
             if statuses.len() > STATUSES_MAX {
@@ -293,17 +346,28 @@ fn to_input(
                     "the agent's report exceeds the maximum number of task statuses per message",
                 ));
             }
-            Input::Event(Event::Statuses { node, session, number, statuses })
+            Input::Event(Event::Statuses {
+                node,
+                session,
+                number,
+                statuses,
+            })
         }
-        agent_message::Kind::Applied(Applied { version }) => {
-            Input::Event(Event::Applied { node, session, version })
-        }
-        agent_message::Kind::AssignmentDigest(reported) => {
-            Input::Event(Event::DigestReported { node, session, held: decode_digest(&reported)? })
-        }
-        agent_message::Kind::Unschedulable(Unschedulable { reason }) => {
-            Input::Event(Event::Unschedulable { node, session, reason })
-        }
+        agent_message::Kind::Applied(Applied { version }) => Input::Event(Event::Applied {
+            node,
+            session,
+            version,
+        }),
+        agent_message::Kind::AssignmentDigest(reported) => Input::Event(Event::DigestReported {
+            node,
+            session,
+            held: decode_digest(&reported)?,
+        }),
+        agent_message::Kind::Unschedulable(Unschedulable { reason }) => Input::Event(Event::Unschedulable {
+            node,
+            session,
+            reason,
+        }),
         agent_message::Kind::Reachable(Reachable { nodes }) => {
             let nodes: Vec<NodeId> = envelope::open("reachable nodes", nodes.as_ref())?;
             let nodes = nodes.into_iter().take(REACHABLE_MAX).collect();
@@ -337,14 +401,13 @@ async fn next(
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::object::TaskState;
-    use mesh_core::time::Timestamp;
+    use mesh_model::object::TaskState;
+    use mesh_model::time::Timestamp;
 
     use super::*;
 
     #[test]
     fn message_with_too_many_task_statuses_is_rejected() {
-        let (queue, _messages) = mpsc::channel(1);
         let is_accepted = |count: usize| {
             let status = TaskStatus {
                 cause: None,
@@ -355,8 +418,11 @@ mod tests {
                 container: None,
             };
             let statuses = envelope::seal(&vec![(TaskId::from_bits(1), status); count]);
-            let kind = agent_message::Kind::Statuses(Statuses { number: 1, statuses: Some(statuses) });
-            to_input(NodeId::from_bits(1), SessionId::from_bits(1), None, kind, &queue).is_ok()
+            let kind = agent_message::Kind::Statuses(Statuses {
+                number: 1,
+                statuses: Some(statuses),
+            });
+            to_input(NodeId::from_bits(1), SessionId::from_bits(1), None, kind).is_ok()
         };
         assert!(is_accepted(STATUSES_MAX) && !is_accepted(STATUSES_MAX + 1));
         assert!(limits::is_listed(NODE_REPORTS, NodeId::from_bits(1)));
@@ -368,11 +434,24 @@ mod tests {
         let session = || {
             let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
             let unread_bytes = inbox.unread_bytes(node);
-            (Outbound { node, queue, unread_bytes, _open: CancellationToken::new().drop_guard() }, messages)
+            (
+                Outbound {
+                    node,
+                    queue,
+                    unread_bytes,
+                    _open: CancellationToken::new().drop_guard(),
+                },
+                messages,
+            )
         };
         let send = |to: &Outbound| {
-            let update = proto::Envelope { body: vec![0; mesh_rpc::MESSAGE_MAX] };
-            to.send(ManagerMessage { kind: Some(manager_message::Kind::Assignments(update)) }).is_ok()
+            let update = proto::Envelope {
+                body: vec![0; mesh_rpc::MESSAGE_MAX],
+            };
+            to.send(ManagerMessage {
+                kind: Some(manager_message::Kind::Assignments(update)),
+            })
+            .is_ok()
         };
         let ((old, unread), (new, _messages)) = (session(), session());
         assert_eq!([send(&old), send(&old), send(&new)], [true, true, false]);

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use axum::body::Body;
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::image::source::{Accepted, StoredCopy, sender_roles};
-use mesh_core::object::{Task, TaskState};
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::image::source::{Accepted, StoredCopy, sender_roles};
+use mesh_model::object::{Task, TaskState};
+use mesh_model::spec::Role;
 use mesh_raft::StoreAccess;
 use mesh_rpc::proto::images_server::Images;
 use mesh_rpc::proto::{
@@ -59,7 +59,11 @@ struct Download {
 impl ImagesService {
     /// Creates the service. It uses `clients` to call the nodes from which images are copied.
     pub fn new(store: Arc<dyn StoreAccess>, clients: NodeClients) -> Self {
-        Self { store, clients, transfers: Transfers::default() }
+        Self {
+            store,
+            clients,
+            transfers: Transfers::default(),
+        }
     }
 
     /// Finds a node that has an `accepted` copy of `image` and is not in `excluded`. `task` needs the image, unless it is
@@ -105,13 +109,21 @@ impl ImagesService {
         to: NodeId,
         request: &FetchImageRequest,
     ) -> Result<Download, Status> {
-        let mut excluded: BTreeSet<_> =
-            request.not_from.iter().filter_map(|node| node.parse().ok()).collect();
+        let mut excluded: BTreeSet<_> = request
+            .not_from
+            .iter()
+            .filter_map(|node| node.parse().ok())
+            .collect();
         excluded.insert(to);
         let known: BTreeSet<_> = request.layers.iter().collect();
         for _ in 0..MAX_SOURCES {
-            let FoundImage { copy: StoredCopy { node, size, .. }, mut layers, .. } =
-                self.find(store, image, request.accepted().into(), task, &excluded).await?;
+            let FoundImage {
+                copy: StoredCopy { node, size, .. },
+                mut layers,
+                ..
+            } = self
+                .find(store, image, request.accepted().into(), task, &excluded)
+                .await?;
             // Check the digest, because it comes from an untrusted node and `fetch` copies it into a response header.
             // An oversized header could close the connection to the node that requested the image.
             let missing_layer = layers
@@ -120,9 +132,15 @@ impl ImagesService {
                 .filter(|layer| looks_like_digest(layer))
                 .cloned();
             layers.retain(|layer| known.contains(layer));
-            let wanted = SaveImageRequest { reference: image.to_owned(), known_layers: layers };
-            if let Ok(Ok(response)) =
-                timeout(SAVE_TIMEOUT, self.clients.client(node, SAVE_TIMEOUT).save_image(wanted)).await
+            let wanted = SaveImageRequest {
+                reference: image.to_owned(),
+                known_layers: layers,
+            };
+            if let Ok(Ok(response)) = timeout(
+                SAVE_TIMEOUT,
+                self.clients.client(node, SAVE_TIMEOUT).save_image(wanted),
+            )
+            .await
             {
                 let archive = Body::from_stream(response.into_inner().map_ok(|piece| piece.data));
                 return Ok(Download {
@@ -149,22 +167,30 @@ fn check_entries<T>(request: &Request<T>, entries: usize) -> Result<(), Status> 
         return Ok(());
     }
     limits::reached(NODE_REPORTS, caller(request)?.node);
-    Err(Status::invalid_argument(format!("the request lists {entries} entries (limit: {ENTRIES_MAX})")))
+    Err(Status::invalid_argument(format!(
+        "the request lists {entries} entries (limit: {ENTRIES_MAX})"
+    )))
 }
 
 /// Returns the task with this `id`. Fails if it does not exist or is not assigned to the caller.
 fn task_of_caller<T>(store: &Store, request: &Request<T>, id: &str) -> Result<Arc<Task>, Status> {
     let node = caller(request)?.node;
     let task: Option<TaskId> = id.parse().ok();
-    let task = task.and_then(|task| store.task(task)).filter(|task| task.node == Some(node));
-    task.cloned().ok_or_else(|| Status::failed_precondition("the task is not assigned to this node"))
+    let task = task
+        .and_then(|task| store.task(task))
+        .filter(|task| task.node == Some(node));
+    task.cloned()
+        .ok_or_else(|| Status::failed_precondition("the task is not assigned to this node"))
 }
 
 /// Fails unless the store lists the caller as a manager. The certificate is not checked, because a promoted node keeps
 /// the connection that it opened as a worker.
 fn require_manager<T>(store: &Store, request: &Request<T>) -> Result<(), Status> {
-    let node = store.node(caller(request)?.node).filter(|node| node.spec.role == Role::Manager);
-    node.map(drop).ok_or_else(|| Status::failed_precondition("this node is not a manager"))
+    let node = store
+        .node(caller(request)?.node)
+        .filter(|node| node.spec.role == Role::Manager);
+    node.map(drop)
+        .ok_or_else(|| Status::failed_precondition("this node is not a manager"))
 }
 
 /// Returns a node that runs a task with the same service and image as `task`. The node must be up and must not be in
@@ -173,8 +199,15 @@ fn find_node_running_image(store: &Store, task: &Task, excluded: &BTreeSet<NodeI
     let same = |other: &&Arc<Task>| {
         other.status.state == TaskState::Running && other.spec.container.image == task.spec.container.image
     };
-    let is_up = |node: &NodeId| store.node(*node).is_some_and(|node| !node.status.state.is_down_or_left());
-    let mut nodes = store.service_tasks(task.service).filter(same).filter_map(|other| other.node);
+    let is_up = |node: &NodeId| {
+        store
+            .node(*node)
+            .is_some_and(|node| !node.status.state.is_down_or_left())
+    };
+    let mut nodes = store
+        .service_tasks(task.service)
+        .filter(same)
+        .filter_map(|other| other.node);
     nodes.find(|node| !excluded.contains(node) && is_up(node))
 }
 
@@ -187,7 +220,10 @@ fn image_key(reference: &str) -> &str {
 
 /// Returns the [`image_key`] of every image that the cluster runs or may roll back to.
 fn needed_images(store: &Store) -> BTreeSet<&str> {
-    store.needed_task_specs().map(|task| image_key(&task.container.image)).collect()
+    store
+        .needed_task_specs()
+        .map(|task| image_key(&task.container.image))
+        .collect()
 }
 
 #[tonic::async_trait]
@@ -198,7 +234,10 @@ impl Images for ImagesService {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
-        check_entries(&request, request.get_ref().layers.len() + request.get_ref().not_from.len())?;
+        check_entries(
+            &request,
+            request.get_ref().layers.len() + request.get_ref().not_from.len(),
+        )?;
         let store = self.store.store();
         let FetchImageRequest { task_id, spare, .. } = request.get_ref();
         let task = if spare.is_empty() {
@@ -210,8 +249,14 @@ impl Images for ImagesService {
         let image = task.as_ref().map_or(spare, |task| &task.spec.container.image);
         let node = caller(&request)?.node;
         let transfer = self.transfers.begin(node);
-        let Download { from, archive, first_byte_timeout, missing_layer } =
-            transfer.run(self.open(&store, image, task.as_deref(), node, request.get_ref())).await?;
+        let Download {
+            from,
+            archive,
+            first_byte_timeout,
+            missing_layer,
+        } = transfer
+            .run(self.open(&store, image, task.as_deref(), node, request.get_ref()))
+            .await?;
         tracing::info!(%from, to = %node, image, "transferring image between nodes");
         let mut response = Response::new(transfers::relay(archive, first_byte_timeout, transfer).boxed());
         if let Ok(from) = MetadataValue::try_from(from.to_string()) {
@@ -230,8 +275,9 @@ impl Images for ImagesService {
         let store = self.store.store();
         let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
         let service = store.service(task.service);
-        let login =
-            service.map(|service| service.spec.registry_login.expose().to_owned()).unwrap_or_default();
+        let login = service
+            .map(|service| service.spec.registry_login.expose().to_owned())
+            .unwrap_or_default();
         Ok(Response::new(ImageLoginResponse { login }))
     }
 
@@ -242,14 +288,24 @@ impl Images for ImagesService {
         check_entries(&request, request.get_ref().references.len())?;
         // Use a linearizable read. A deposed leader may not know the newest services, and would report their images as
         // unused.
-        let store = self.store.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let store = self
+            .store
+            .read()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let (needed, mut images) = (needed_images(&store), request.into_inner());
-        images.references.retain(|reference| needed.contains(image_key(reference)));
+        images
+            .references
+            .retain(|reference| needed.contains(image_key(reference)));
         Ok(Response::new(images))
     }
 
     async fn find_copies(&self, request: Request<ImageReference>) -> Result<Response<ImageCopies>, Status> {
-        let (store, node, id) = (self.store.store(), caller(&request)?.node, &request.get_ref().reference);
+        let (store, node, id) = (
+            self.store.store(),
+            caller(&request)?.node,
+            &request.get_ref().reference,
+        );
         // Accept only an image ID, so that a worker cannot discover the images on other nodes by guessing their names.
         if !looks_like_digest(id) {
             return Err(Status::invalid_argument(
@@ -257,12 +313,16 @@ impl Images for ImagesService {
             ));
         }
         let all = nodes(&store, Role::Manager).chain(nodes(&store, Role::Worker));
-        let found = query_nodes(&self.clients, all.filter(|other| *other != node), id).await.found;
+        let found = query_nodes(&self.clients, all.filter(|other| *other != node), id)
+            .await
+            .found;
         let copy = |image: FoundImage| ImageCopy {
             node_id: image.copy.node.to_string(),
             collectable: image.collectable,
         };
-        Ok(Response::new(ImageCopies { copies: found.into_iter().map(copy).collect() }))
+        Ok(Response::new(ImageCopies {
+            copies: found.into_iter().map(copy).collect(),
+        }))
     }
 
     async fn locate(&self, request: Request<ImageReferences>) -> Result<Response<LocatedImages>, Status> {
@@ -270,7 +330,9 @@ impl Images for ImagesService {
         let store = self.store.store();
         require_manager(&store, &request)?;
         Ok(Response::new(
-            Inventory::read(&self.clients, &store).await.locate(request.into_inner().references),
+            Inventory::read(&self.clients, &store)
+                .await
+                .locate(request.into_inner().references),
         ))
     }
 }

@@ -8,12 +8,12 @@ use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::middleware::Next;
 use mesh_core::command::{JoinNode, Refusal, join_node, rejoin_node};
-use mesh_core::encryption::is_public;
-use mesh_core::id::NodeId;
-use mesh_core::object::{Cluster, Node, NodeDescription};
-use mesh_core::spec::{Availability, NodeSpec, Role};
 use mesh_core::store::{AuditRecord, Object, Store, Transaction, Write};
 use mesh_identity::TokenSecret;
+use mesh_model::encryption::is_public;
+use mesh_model::id::NodeId;
+use mesh_model::object::{Cluster, Node, NodeDescription};
+use mesh_model::spec::{Availability, NodeSpec, Role};
 use mesh_raft::Raft;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::join_server::Join;
@@ -62,7 +62,9 @@ pub async fn require_token(
 async fn check_token(raft: &Raft, body: Body) -> Result<Body, Status> {
     let invalid =
         |error: &dyn std::error::Error| Status::invalid_argument(format!("invalid join request: {error}"));
-    let body = to_bytes(body, GRPC_PREFIX + JOIN_MESSAGE_MAX).await.map_err(|error| invalid(&error))?;
+    let body = to_bytes(body, GRPC_PREFIX + JOIN_MESSAGE_MAX)
+        .await
+        .map_err(|error| invalid(&error))?;
     let request =
         JoinRequest::decode(body.get(GRPC_PREFIX..).unwrap_or_default()).map_err(|error| invalid(&error))?;
     let check = |store: Store| authenticate_join_token(cluster_of(&store)?, &request.secret);
@@ -74,7 +76,9 @@ async fn check_token(raft: &Raft, body: Body) -> Result<Body, Status> {
 }
 
 async fn read_store(raft: &Raft) -> Result<Store, Status> {
-    raft.read().await.map_err(|error| Status::unavailable(error.to_string()))
+    raft.read()
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))
 }
 
 fn cluster_of(store: &Store) -> Result<&Cluster, Status> {
@@ -152,10 +156,15 @@ impl JoinService {
 fn audited(mut transaction: Transaction, store: &Store, node: &JoinNode, action: &str) -> Transaction {
     // Record the stored host name, because the request can claim the name of another node.
     let written = transaction.writes.iter().find_map(|write| match write {
-        Write::Put { object: Object::Node(written), .. } => Some(written),
+        Write::Put {
+            object: Object::Node(written),
+            ..
+        } => Some(written),
         _ => None,
     });
-    let name = written.or_else(|| store.node(node.id)).map(|stored| stored.description.hostname.clone());
+    let name = written
+        .or_else(|| store.node(node.id))
+        .map(|stored| stored.description.hostname.clone());
     transaction.writes.push(Write::Audit(AuditRecord {
         at: transaction.at,
         user: format!("token:{}", node.spec.role.as_str()),
@@ -171,7 +180,10 @@ fn audited(mut transaction: Transaction, store: &Store, node: &JoinNode, action:
 
 /// Returns a warning if `node` joins a plaintext cluster from a public address.
 fn plaintext_warning(store: &Store, node: &JoinNode) -> Option<String> {
-    let public = [node.data_path_addr, node.addr].into_iter().chain(node.source).find(|it| is_public(*it))?;
+    let public = [node.data_path_addr, node.addr]
+        .into_iter()
+        .chain(node.source)
+        .find(|it| is_public(*it))?;
     (!store.encryption().encrypts()).then(|| {
         format!(
             "this node has the public address {public}, but traffic between nodes is neither encrypted nor \
@@ -183,7 +195,12 @@ fn plaintext_warning(store: &Store, node: &JoinNode) -> Option<String> {
 /// Derives a new node's ID from its certificate request, so that a retry after a lost response gets the same ID.
 fn derive_node_id(certificate_request: &str) -> NodeId {
     let digest = Sha256::digest(certificate_request);
-    NodeId::from_bits(digest.iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
+    NodeId::from_bits(
+        digest
+            .iter()
+            .take(16)
+            .fold(0, |bits, byte| bits << 8 | u128::from(*byte)),
+    )
 }
 
 // Takes `refusal` by value, so that the function can be passed to `map_err`.
@@ -199,10 +216,14 @@ fn build_join_node(
     request: &JoinRequest,
     source: Option<IpAddr>,
 ) -> Result<JoinNode, Status> {
-    if let Some(versions) =
-        request.description.as_ref().and_then(|it| NodeDescription::decode_versions(&it.body))
+    if let Some(versions) = request
+        .description
+        .as_ref()
+        .and_then(|it| NodeDescription::decode_versions(&it.body))
     {
-        versions.check(cluster.version).map_err(|error| refused(error.into()))?;
+        versions
+            .check(cluster.version)
+            .map_err(|error| refused(error.into()))?;
     }
     let description: NodeDescription =
         envelope::open("the node's description", request.description.as_ref())?;
@@ -210,7 +231,11 @@ fn build_join_node(
         envelope::open("the node's availability", request.availability.as_ref())?;
     Ok(JoinNode {
         id,
-        spec: NodeSpec { availability, role, ..NodeSpec::default() },
+        spec: NodeSpec {
+            availability,
+            role,
+            ..NodeSpec::default()
+        },
         description,
         addr: address("advertise address", &request.advertise_addr)?,
         data_path_addr: address("data path address", &request.data_path_addr)?,
@@ -223,7 +248,11 @@ fn build_join_node(
 /// Returns another node that has the same hostname as the joining node, ignoring case.
 fn node_with_same_hostname(store: &Store, node: &JoinNode) -> Option<NodeId> {
     let has_same_hostname = |other: &&Arc<Node>| {
-        other.id != node.id && other.description.hostname.eq_ignore_ascii_case(&node.description.hostname)
+        other.id != node.id
+            && other
+                .description
+                .hostname
+                .eq_ignore_ascii_case(&node.description.hostname)
     };
     store.nodes().find(has_same_hostname).map(|other| other.id)
 }
@@ -239,7 +268,10 @@ async fn check_reachable(addr: &str) -> Result<(), Status> {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(refused(&error.to_string())),
-        Err(_) => Err(refused(&format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))),
+        Err(_) => Err(refused(&format!(
+            "timed out after {} s",
+            CONNECT_TIMEOUT.as_secs()
+        ))),
     }
 }
 
@@ -250,10 +282,15 @@ fn authenticate_join_token(cluster: &Cluster, secret: &str) -> Result<Role, Stat
         .parse()
         .map_err(|error: mesh_identity::IdentityError| Status::invalid_argument(error.to_string()))?;
     let is = |kept: &str| kept.parse::<TokenSecret>().is_ok_and(|kept| kept.matches(&given));
-    match (is(cluster.worker_token.expose()), is(cluster.manager_token.expose())) {
+    match (
+        is(cluster.worker_token.expose()),
+        is(cluster.manager_token.expose()),
+    ) {
         (true, _) => Ok(Role::Worker),
         (_, true) => Ok(Role::Manager),
-        _ => Err(Status::permission_denied("A valid join token is necessary to join this cluster")),
+        _ => Err(Status::permission_denied(
+            "A valid join token is necessary to join this cluster",
+        )),
     }
 }
 
@@ -268,11 +305,24 @@ mod tests {
     fn node_of_unsupported_release_is_asked_to_upgrade() {
         // A description of release 0.3.0, which has a map of engine labels and supports the versions 1 to 3.
         let body = b"\x8a\x62n2\x65linux\x66x86_64\x82\x00\x00\xa0\x650.3.0\xa0\x80\x80\x82\x01\x03".to_vec();
-        let request = JoinRequest { description: Some(Envelope { body }), ..JoinRequest::default() };
+        let request = JoinRequest {
+            description: Some(Envelope { body }),
+            ..JoinRequest::default()
+        };
         let store = VirtualCluster::new(1, 1).store;
-        let refusal =
-            build_join_node(NodeId::from_bits(2), Role::Worker, store.cluster().unwrap(), &request, None)
-                .unwrap_err();
-        assert!(refusal.message().contains("supports versions 1 to 3; install a newer meshd"), "{refusal}");
+        let refusal = build_join_node(
+            NodeId::from_bits(2),
+            Role::Worker,
+            store.cluster().unwrap(),
+            &request,
+            None,
+        )
+        .unwrap_err();
+        assert!(
+            refusal
+                .message()
+                .contains("supports versions 1 to 3; install a newer meshd"),
+            "{refusal}"
+        );
     }
 }

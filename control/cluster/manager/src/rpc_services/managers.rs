@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::command::{Refusal, enter_raft, leave_cluster};
-use mesh_core::id::NodeId;
-use mesh_core::object::ManagerStatus;
-use mesh_core::spec::Role;
 use mesh_core::store::{Store, Transaction};
 use mesh_identity::{PeerIdentity, ReloadableTls};
+use mesh_model::id::NodeId;
+use mesh_model::object::ManagerStatus;
+use mesh_model::spec::Role;
 use mesh_raft::{ChangeRejected, MemberChange, MemberChangeError, MemberChangeOptions, MemberKind, Raft};
 use mesh_rpc::client::dial;
 use mesh_rpc::clock::now;
@@ -26,7 +26,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::transact_status;
 use crate::authorize::{Caller, caller};
-use crate::role_reconciler::JoiningManagers;
+use crate::jobs::role_reconciler::JoiningManagers;
 
 /// Timeout for the leader's test connection to a joining manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +44,12 @@ impl ManagersService {
     /// Creates the service. `tls` is used to test that a joining manager is reachable. `entering` tracks the managers
     /// that are currently joining.
     pub fn new(raft: Raft, tls: ReloadableTls, entering: JoiningManagers) -> Self {
-        Self { raft, tls, entering, change_lock: Mutex::new(()) }
+        Self {
+            raft,
+            tls,
+            entering,
+            change_lock: Mutex::new(()),
+        }
     }
 
     /// Returns the identity of the node that sent `request`. Fails if this manager is not the leader.
@@ -58,7 +63,10 @@ impl ManagersService {
     }
 
     async fn read(&self) -> Result<Store, Status> {
-        self.raft.read().await.map_err(|error| Status::unavailable(error.to_string()))
+        self.raft
+            .read()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn admit(&self, id: NodeId, status: ManagerStatus) -> Result<(), Status> {
@@ -84,14 +92,22 @@ impl ManagersService {
         }
         let _entry = self.entering.begin(raft_id);
         match known {
-            None => self.change(MemberChange::AddLearner { id: raft_id, addr }, false).await?,
-            Some(_) if moved => self.change(MemberChange::UpdateAddress { id: raft_id, addr }, false).await?,
+            None => {
+                self.change(MemberChange::AddLearner { id: raft_id, addr }, false)
+                    .await?;
+            }
+            Some(_) if moved => {
+                self.change(MemberChange::UpdateAddress { id: raft_id, addr }, false)
+                    .await?;
+            }
             Some(_) => {}
         }
         if known.is_none_or(|known| known.kind == MemberKind::Learner) {
             self.change(MemberChange::Promote { id: raft_id }, false).await?;
         }
-        let recorded = self.record(|store| enter_raft(store, id, status.clone(), now())).await;
+        let recorded = self
+            .record(|store| enter_raft(store, id, status.clone(), now()))
+            .await;
         if let Err(refusal) = recorded {
             // Remove the new member from Raft again if the node was demoted or removed while it was joining. Do this
             // immediately, while the node is still running and can vote for its own removal.
@@ -106,25 +122,38 @@ impl ManagersService {
 
     /// Checks that the server at `addr` presents the manager certificate of node `id`.
     async fn verify_address(&self, id: NodeId, addr: SocketAddr) -> Result<(), Status> {
-        let tls = self.tls.client_config().map_err(|error| Status::internal(error.to_string()))?;
+        let tls = self
+            .tls
+            .client_config()
+            .map_err(|error| Status::internal(error.to_string()))?;
         let refused = |reason: String| Status::failed_precondition(unreachable(&addr.to_string(), &reason));
-        let stream =
-            timeout(CONNECT_TIMEOUT, dial(&addr.to_string(), Arc::new(tls), CONNECT_TIMEOUT, Role::Manager))
-                .await
-                .map_err(|_| refused(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs())))?
-                .map_err(|error| refused(error.to_string()))?;
+        let stream = timeout(
+            CONNECT_TIMEOUT,
+            dial(&addr.to_string(), Arc::new(tls), CONNECT_TIMEOUT, Role::Manager),
+        )
+        .await
+        .map_err(|_| refused(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs())))?
+        .map_err(|error| refused(error.to_string()))?;
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let found =
-            shown.map(PeerIdentity::from_der).transpose().map_err(|error| refused(error.to_string()))?;
+        let found = shown
+            .map(PeerIdentity::from_der)
+            .transpose()
+            .map_err(|error| refused(error.to_string()))?;
         match found {
             Some(found) if found.node == id => Ok(()),
-            Some(found) => Err(refused(format!("the address belongs to a different node ({})", found.node))),
+            Some(found) => Err(refused(format!(
+                "the address belongs to a different node ({})",
+                found.node
+            ))),
             None => Err(refused("the server presented no certificate".to_owned())),
         }
     }
 
     async fn change(&self, change: MemberChange, force: bool) -> Result<(), Status> {
-        let options = MemberChangeOptions { force, ..MemberChangeOptions::default() };
+        let options = MemberChangeOptions {
+            force,
+            ..MemberChangeOptions::default()
+        };
         self.raft
             .change_members_with(change, options)
             .await
@@ -156,7 +185,11 @@ impl ManagersService {
 impl Managers for ManagersService {
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
         self.caller(&request)?;
-        let log = self.raft.log_state().await.map_err(|alarm| Status::unavailable(alarm.to_string()))?;
+        let log = self
+            .raft
+            .log_state()
+            .await
+            .map_err(|alarm| Status::unavailable(alarm.to_string()))?;
         let members = self.raft.members().borrow().clone();
         let members = members.iter().map(|(raft_id, member)| Member {
             raft_id,
@@ -165,7 +198,10 @@ impl Managers for ManagersService {
             acknowledged: log.acknowledged.get(&raft_id).copied().unwrap_or(0),
         });
         let leader = self.raft.status().borrow().leader.unwrap_or(0);
-        Ok(Response::new(MembersResponse { members: members.collect(), leader }))
+        Ok(Response::new(MembersResponse {
+            members: members.collect(),
+            leader,
+        }))
     }
 
     async fn enter(&self, request: Request<EnterRequest>) -> Result<Response<EnterResponse>, Status> {

@@ -6,18 +6,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::spec::Role as NodeRole;
 use mesh_core::store::Store;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::spec::Role as NodeRole;
 use mesh_raft::wire::chunks::{CHUNK_BYTES, ChunkAssembler};
 use mesh_raft::wire::{self, MAX_MESSAGE_BYTES};
 use mesh_raft::{Members, Message, MessageType, Raft};
 use mesh_rpc::listener::member;
 use mesh_rpc::proto::raft_server::{Raft as RaftRpc, RaftServer};
 use mesh_rpc::proto::{RaftHello, RaftMessages, RaftPart, Received};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -105,13 +106,21 @@ pub fn admit(
     if members.is_removed(from) {
         return Err(SenderRefused::Removed { from });
     }
-    let owner =
-        store.nodes().find(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == from));
+    let owner = store.nodes().find(|node| {
+        node.manager
+            .as_ref()
+            .is_some_and(|manager| manager.raft_id == from)
+    });
     if let Some(owner) = owner {
-        return if owner.id == node { Ok(()) } else { Err(SenderRefused::WrongNode { from }) };
+        return if owner.id == node {
+            Ok(())
+        } else {
+            Err(SenderRefused::WrongNode { from })
+        };
     }
-    let enters =
-        store.node(node).is_some_and(|node| node.spec.role == NodeRole::Manager && node.manager.is_none());
+    let enters = store
+        .node(node)
+        .is_some_and(|node| node.spec.role == NodeRole::Manager && node.manager.is_none());
     if members.get(from).is_some() || enters || leader.is_none_or(|leader| leader == from) {
         return Ok(());
     }
@@ -175,15 +184,28 @@ impl RaftService {
             )
         })?;
         if *to != self.own {
-            return Err(SenderRefused::Misdelivered { to: *to, own: self.own }.into());
+            return Err(SenderRefused::Misdelivered {
+                to: *to,
+                own: self.own,
+            }
+            .into());
         }
-        let addr: SocketAddr =
-            addr.parse().map_err(|_| Status::invalid_argument(format!("invalid address {addr:?}")))?;
+        let addr: SocketAddr = addr
+            .parse()
+            .map_err(|_| Status::invalid_argument(format!("invalid address {addr:?}")))?;
         self.admit(node, *from)?;
         let (ended, end) = oneshot::channel();
         // Replace this peer's cancellation handle. Dropping the previous handle ends the peer's old stream.
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(*from, ended);
-        Ok((Sender { node, from: *from, end, _inbound: self.transport.register_inbound(*from, addr) }, first))
+        self.streams.lock().insert(*from, ended);
+        Ok((
+            Sender {
+                node,
+                from: *from,
+                end,
+                _inbound: self.transport.register_inbound(*from, addr),
+            },
+            first,
+        ))
     }
 
     async fn listen(&self, sender: &mut Sender, mut inbound: Streaming<RaftMessages>) -> Result<(), Status> {
@@ -276,7 +298,9 @@ impl RaftRpc for RaftService {
             return Err(SenderRefused::Misdelivered { to, own: self.own }.into());
         }
         if message.get_msg_type() != MessageType::MsgSnapshot {
-            return Err(Status::invalid_argument("the received Raft message is not a snapshot"));
+            return Err(Status::invalid_argument(
+                "the received Raft message is not a snapshot",
+            ));
         }
         self.admit(node, from)?;
         self.raft.receive(message);
@@ -301,9 +325,14 @@ async fn receive_snapshot(inbound: &mut Streaming<RaftPart>) -> Result<Message, 
             let pushed = assembler.push(&part);
             (assembler, pushed)
         });
-        let pushed = pushed.await.map_err(|error| Status::internal(error.to_string()))?;
+        let pushed = pushed
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?;
         assembler = pushed.0;
-        if let Some(message) = pushed.1.map_err(|error| Status::invalid_argument(error.to_string()))? {
+        if let Some(message) = pushed
+            .1
+            .map_err(|error| Status::invalid_argument(error.to_string()))?
+        {
             return Ok(message);
         }
     }

@@ -1,5 +1,6 @@
 //! The `Volumes` service, which a node calls before it leaves the cluster.
 
+use mesh_core::features::data;
 use mesh_raft::Raft;
 use mesh_rpc::proto::volumes_server::Volumes;
 use mesh_rpc::proto::{Done, VolumeNames};
@@ -15,7 +16,13 @@ pub struct VolumesService {
 #[tonic::async_trait]
 impl Volumes for VolumesService {
     async fn list_at_risk(&self, request: Request<Done>) -> Result<Response<VolumeNames>, Status> {
-        let store = self.raft.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(VolumeNames { names: store.volumes_at_risk(caller(&request)?.node) }))
+        let store = self
+            .raft
+            .read()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(VolumeNames {
+            names: data::data_at_risk(&store, caller(&request)?.node),
+        }))
     }
 }

@@ -74,7 +74,13 @@ enum Ended {
 impl Peer {
     pub fn new(id: u64, addr: SocketAddr, dialer: Dialer, inbound_connection: Arc<Notify>) -> Self {
         let snapshots = Snapshots::new(id, dialer.raft.clone());
-        Self { id, addr, dialer, inbound_connection, snapshots }
+        Self {
+            id,
+            addr,
+            dialer,
+            inbound_connection,
+            snapshots,
+        }
     }
 
     /// Sends the messages from `queue`, reconnecting as needed, until the queue is closed.
@@ -151,8 +157,15 @@ impl Peer {
         queue: &mut mpsc::Receiver<QueuedMessage>,
     ) -> Ended {
         let own = self.dialer.own;
-        let hello = RaftHello { from: own.raft_id, to: self.id, addr: own.addr.to_string() };
-        let mut batch = RaftMessages { messages: Vec::new(), hello: Some(hello) };
+        let hello = RaftHello {
+            from: own.raft_id,
+            to: self.id,
+            addr: own.addr.to_string(),
+        };
+        let mut batch = RaftMessages {
+            messages: Vec::new(),
+            hello: Some(hello),
+        };
         let mut stalled_for = Duration::ZERO;
         loop {
             match timeout(MAX_MESSAGE_AGE, batches.send(batch)).await {
@@ -165,8 +178,13 @@ impl Peer {
                     self.drop_queued(queue);
                 }
             }
-            let Some(messages) = self.next_batch(channel, queue).await else { return Ended::Closed };
-            batch = RaftMessages { messages, hello: None };
+            let Some(messages) = self.next_batch(channel, queue).await else {
+                return Ended::Closed;
+            };
+            batch = RaftMessages {
+                messages,
+                hello: None,
+            };
         }
     }
 

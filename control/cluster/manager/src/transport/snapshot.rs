@@ -46,7 +46,12 @@ enum NotSent {
 
 impl Snapshots {
     pub fn new(peer: u64, raft: Raft) -> Self {
-        Self { peer, raft, transfers: 0, running: None }
+        Self {
+            peer,
+            raft,
+            transfers: 0,
+            running: None,
+        }
     }
 
     /// Sends a snapshot in the background and reports the result to Raft.
@@ -54,7 +59,11 @@ impl Snapshots {
     /// Does nothing if a transfer is already running. When a transfer is slow, Raft asks for the snapshot to be sent
     /// again. Restarting the transfer would discard its progress.
     pub fn send(&mut self, client: RaftClient<Channel>, message: Message) {
-        if self.running.as_ref().is_some_and(|Task(handle)| !handle.is_finished()) {
+        if self
+            .running
+            .as_ref()
+            .is_some_and(|Task(handle)| !handle.is_finished())
+        {
             return;
         }
         self.transfers += 1;
@@ -90,7 +99,10 @@ async fn send_snapshot(
         fed = feed(parts, sender) => fed?,
     }
     let response = timeout(RESPONSE_TIMEOUT, call).await;
-    response.map_err(|_| NotSent::Timeout(RESPONSE_TIMEOUT))?.map(drop).map_err(refused)
+    response
+        .map_err(|_| NotSent::Timeout(RESPONSE_TIMEOUT))?
+        .map(drop)
+        .map_err(refused)
 }
 
 /// Sends the snapshot's chunks in order. If the gRPC call has already ended, stops early and returns `Ok`, because the

@@ -17,7 +17,8 @@ struct HandshakeCompleted(AtomicBool);
 
 impl rustls::KeyLog for HandshakeCompleted {
     fn log(&self, label: &str, _: &[u8], _: &[u8]) {
-        self.0.fetch_or(label == "CLIENT_TRAFFIC_SECRET_0", Ordering::Relaxed);
+        self.0
+            .fetch_or(label == "CLIENT_TRAFFIC_SECRET_0", Ordering::Relaxed);
     }
 }
 
@@ -32,9 +33,16 @@ async fn follower_connects_to_leader_even_if_every_request_is_cancelled() {
     let client = LeaderClient::new(group.raft(follower), Arc::new(tls));
     let deadline = Instant::now() + TEST_TIMEOUT;
     while !completed.0.load(Ordering::Relaxed) {
-        assert!(Instant::now() < deadline, "no TLS handshake with the leader was completed");
+        assert!(
+            Instant::now() < deadline,
+            "no TLS handshake with the leader was completed"
+        );
         // Poll the request once and then cancel it.
-        drop(client.forward(TrafficClass::Users, Request::default(), None).now_or_never());
+        drop(
+            client
+                .forward(TrafficClass::Users, Request::default(), None)
+                .now_or_never(),
+        );
         sleep(Duration::from_millis(20)).await;
     }
 }

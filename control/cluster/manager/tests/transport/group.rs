@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::select_all;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
-use mesh_core::spec::{NodeSpec, Role};
 use mesh_core::store::{Expect, Object, Transaction, Write};
-use mesh_core::time::Timestamp;
 use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{
     CertificateAuthority, CertificateRequest, NODE_CERTIFICATE_VALIDITY, ReloadableTls, TrustBundle,
 };
 use mesh_manager::rpc_services::raft::RaftService;
 use mesh_manager::transport::{LocalManager, PeerTransport, TransportTask};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
+use mesh_model::spec::{NodeSpec, Role};
+use mesh_model::time::Timestamp;
 use mesh_raft::{
     ChangeRejected, MemberChange, MemberChangeError, ProposeError, Raft, RaftConfig, RaftStatus,
 };
@@ -66,13 +66,20 @@ impl Group {
     pub async fn start(count: u64) -> Self {
         let cluster = ClusterId::new(&mut SystemEntropy);
         let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
-        let mut group = Self { authority, cluster, nodes: BTreeMap::new() };
+        let mut group = Self {
+            authority,
+            cluster,
+            nodes: BTreeMap::new(),
+        };
         let mut listeners = Vec::new();
         for id in 1..=count {
             listeners.push((id, group.create_manager(id).await));
         }
         let first = transaction(group.nodes.iter().map(|(id, entry)| {
-            let manager = Some(ManagerStatus { raft_id: *id, addr: entry.addr });
+            let manager = Some(ManagerStatus {
+                raft_id: *id,
+                addr: entry.addr,
+            });
             node(entry.node, Role::Manager, manager, String::new())
         }));
         for (id, listener) in listeners {
@@ -113,7 +120,12 @@ impl Group {
         let subject = (node, role, self.cluster);
         let issued = self
             .authority
-            .issue(&csr.request_pem, subject, SystemTime::now(), NODE_CERTIFICATE_VALIDITY)
+            .issue(
+                &csr.request_pem,
+                subject,
+                SystemTime::now(),
+                NODE_CERTIFICATE_VALIDITY,
+            )
             .unwrap();
         NodeIdentity::new(&issued, &csr.key_pem).unwrap()
     }
@@ -141,24 +153,42 @@ impl Group {
         let stopping = CancellationToken::new();
         let stop = stopping.clone().drop_guard();
         let entry = self.nodes.get_mut(&id).unwrap();
-        let own = LocalManager { raft_id: id, addr: entry.addr };
+        let own = LocalManager {
+            raft_id: id,
+            addr: entry.addr,
+        };
         let transport_task = transport.start(raft.clone(), own, Arc::new(tls.client_config().unwrap()));
         let service = RaftService::new(id, self.cluster, raft.clone(), transport, stopping).into_server();
         let routes = Routes::new(service);
         let config = tls.server_config().unwrap();
         let server = tokio::spawn(async move {
-            listener::serve(listener, config, Arc::new(|_| true), routes, CancellationToken::new())
-                .await
-                .unwrap();
+            listener::serve(
+                listener,
+                config,
+                Arc::new(|_| true),
+                routes,
+                CancellationToken::new(),
+            )
+            .await
+            .unwrap();
         });
-        entry.running = Some(Running { raft, transport_task, stop, server });
+        entry.running = Some(Running {
+            raft,
+            transport_task,
+            stop,
+            server,
+        });
     }
 
     /// Stops a manager so that its peers see a crash: they are not notified, and its address stops responding. Unlike
     /// in a real crash, the state file is flushed and closed cleanly.
     pub async fn kill(&mut self, id: u64) {
-        let Running { raft, transport_task, stop, server } =
-            self.nodes.get_mut(&id).unwrap().running.take().unwrap();
+        let Running {
+            raft,
+            transport_task,
+            stop,
+            server,
+        } = self.nodes.get_mut(&id).unwrap().running.take().unwrap();
         drop((transport_task, stop));
         server.abort();
         let _ = server.await;
@@ -180,13 +210,22 @@ impl Group {
         let config = self.tls(&entry.identity).server_config().unwrap();
         let (count, streams) = watch::channel(0);
         let routes = Routes::new(RaftServer::new(StalledService(count)));
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).unwrap();
-            listener::serve(listener, config, Arc::new(|_| true), routes, CancellationToken::new())
-                .await
-                .unwrap();
+            listener::serve(
+                listener,
+                config,
+                Arc::new(|_| true),
+                routes,
+                CancellationToken::new(),
+            )
+            .await
+            .unwrap();
         });
         StalledPeer { streams, runtime }
     }
@@ -229,7 +268,9 @@ impl Group {
         let running = self.nodes.iter().filter(|(_, entry)| entry.running.is_some());
         let mut roles: Vec<_> = running.map(|(id, _)| (*id, self.raft(*id).status())).collect();
         loop {
-            let seen = roles.iter_mut().map(|(id, role)| (*id, role.borrow_and_update().clone()));
+            let seen = roles
+                .iter_mut()
+                .map(|(id, role)| (*id, role.borrow_and_update().clone()));
             let seen: Vec<_> = seen.collect();
             let leads = seen.iter().find(|(id, state)| {
                 let agreed =
@@ -245,7 +286,10 @@ impl Group {
             }
             let wait = roles.iter_mut().map(|(_, role)| Box::pin(role.changed()));
             let changed = tokio::time::timeout(TEST_TIMEOUT, select_all(wait)).await;
-            changed.unwrap_or_else(|_| panic!("no leader: {seen:?}")).0.unwrap();
+            changed
+                .unwrap_or_else(|_| panic!("no leader: {seen:?}"))
+                .0
+                .unwrap();
         }
     }
 
@@ -300,7 +344,8 @@ impl Group {
     /// Returns a client that connects to the manager whose Raft ID is `to`. The client presents a valid certificate for
     /// `role`, but the certificate belongs to a node that is not in the store.
     pub async fn as_unknown_node(&self, role: Role, to: u64) -> RaftClient<Channel> {
-        self.call(&self.issue(NodeId::new(&mut SystemEntropy), role), to).await
+        self.call(&self.issue(NodeId::new(&mut SystemEntropy), role), to)
+            .await
     }
 
     async fn call(&self, identity: &NodeIdentity, to: u64) -> RaftClient<Channel> {
@@ -312,7 +357,9 @@ impl Group {
 /// Creates a temporary directory, on tmpfs if possible. On a busy disk an fsync can take so long that raft reports a
 /// hung disk.
 fn memory_dir() -> TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+    tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap()
 }
 
 /// Returns a socket address with port 0 and a loopback IP address derived from the process ID. Other test processes use
@@ -368,8 +415,14 @@ impl RaftRpc for StalledService {
 }
 
 fn transaction(nodes: impl IntoIterator<Item = Node>) -> Transaction {
-    let put = |node| Write::Put { object: Object::Node(Arc::new(node)), expect: Expect::New };
-    Transaction { at: Timestamp(1), writes: nodes.into_iter().map(put).collect() }
+    let put = |node| Write::Put {
+        object: Object::Node(Arc::new(node)),
+        expect: Expect::New,
+    };
+    Transaction {
+        at: Timestamp(1),
+        writes: nodes.into_iter().map(put).collect(),
+    }
 }
 
 fn node(id: NodeId, role: Role, manager: Option<ManagerStatus>, padding: String) -> Node {
@@ -377,13 +430,19 @@ fn node(id: NodeId, role: Role, manager: Option<ManagerStatus>, padding: String)
     Node {
         id,
         meta: Meta::default(),
-        spec: NodeSpec { role, ..NodeSpec::default() },
-        description: NodeDescription { hostname: padding, ..NodeDescription::default() },
+        spec: NodeSpec {
+            role,
+            ..NodeSpec::default()
+        },
+        description: NodeDescription {
+            hostname: padding,
+            ..NodeDescription::default()
+        },
         status: NodeStatus {
             is_data_path_unproven: false,
             assigned_number: None,
             nat_addr: None,
-            silence: mesh_core::object::Silence::default(),
+            silence: mesh_model::object::Silence::default(),
             awaits_adoption: false,
             state: NodeState::Unknown,
             message: String::new(),

@@ -8,9 +8,8 @@ mod group;
 
 use std::time::Duration;
 
-use group::{Group, TEST_TIMEOUT, bind};
-use mesh_core::id::NodeId;
-use mesh_core::spec::Role;
+use mesh_model::id::NodeId;
+use mesh_model::spec::Role;
 use mesh_raft::{MemberChange, Message, MessageType, wire};
 use mesh_rpc::proto::{RaftHello, RaftMessages, RaftPart};
 use tokio::io::AsyncReadExt;
@@ -18,6 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+
+use group::{Group, TEST_TIMEOUT, bind};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_and_leader_catch_up_after_restart() {
@@ -50,7 +51,12 @@ async fn new_member_catches_up_from_snapshot_and_then_votes() {
     }
     group.enter(4).await;
     let mut changes = group.raft(4).commits();
-    group.change(MemberChange::AddLearner { id: 4, addr: group.addr(4) }).await;
+    group
+        .change(MemberChange::AddLearner {
+            id: 4,
+            addr: group.addr(4),
+        })
+        .await;
     group.wait_for_object(4, last).await;
     assert!(
         changes.recv().await.unwrap().replaced,
@@ -74,10 +80,15 @@ async fn peer_catches_up_after_address_change() {
     let addr = group.restart_elsewhere(mover).await;
     let first = group.put(10).await;
     group.wait_for_object(mover, first).await;
-    group.change(MemberChange::UpdateAddress { id: mover, addr }).await;
+    group
+        .change(MemberChange::UpdateAddress { id: mover, addr })
+        .await;
     let second = group.put(10).await;
     group.wait_for_object(mover, second).await;
-    assert_eq!(group.raft(mover).members().borrow().get(mover).unwrap().addr, Some(addr));
+    assert_eq!(
+        group.raft(mover).members().borrow().get(mover).unwrap().addr,
+        Some(addr)
+    );
 }
 
 /// Manager 4 joins and becomes the leader while a follower is down. When the follower restarts, it does not know
@@ -88,9 +99,18 @@ async fn restarted_follower_accepts_leader_that_joined_while_follower_was_down()
     let mut group = Group::start(3).await;
     let away = group.kill_follower().await;
     group.enter(4).await;
-    group.change(MemberChange::AddLearner { id: 4, addr: group.addr(4) }).await;
+    group
+        .change(MemberChange::AddLearner {
+            id: 4,
+            addr: group.addr(4),
+        })
+        .await;
     group.change(MemberChange::Promote { id: 4 }).await;
-    group.raft(group.leader().await).transfer_leadership(Some(4)).await.unwrap();
+    group
+        .raft(group.leader().await)
+        .transfer_leadership(Some(4))
+        .await
+        .unwrap();
     let written = group.put(10).await;
     group.restart(away).await;
     group.wait_for_object(away, written).await;
@@ -106,8 +126,10 @@ async fn peer_with_hung_handshake_does_not_block_writes() {
     // Each of the two running managers connects to the frozen peer. A third connection therefore proves that one of
     // them retried after its handshake timed out.
     for _ in 0..3 {
-        let (mut hung, _) =
-            timeout(TEST_TIMEOUT, listener.accept()).await.expect("a manager should connect").unwrap();
+        let (mut hung, _) = timeout(TEST_TIMEOUT, listener.accept())
+            .await
+            .expect("a manager should connect")
+            .unwrap();
         for _ in 0..3 {
             commit_write(&group).await;
         }
@@ -150,21 +172,43 @@ async fn commit_write(group: &Group) -> NodeId {
 
 fn hello(from: u64, to: u64) -> RaftMessages {
     let addr = "127.0.0.1:9".to_owned();
-    RaftMessages { messages: Vec::new(), hello: Some(RaftHello { from, to, addr }) }
+    RaftMessages {
+        messages: Vec::new(),
+        hello: Some(RaftHello { from, to, addr }),
+    }
 }
 
 /// Returns a heartbeat with a high term, which would make its receiver a follower of `from`.
 fn high_term_heartbeat(from: u64, to: u64) -> RaftMessages {
-    message(MessageType::MsgHeartbeat, Message { from, to, term: 1_000, ..Message::default() })
+    message(
+        MessageType::MsgHeartbeat,
+        Message {
+            from,
+            to,
+            term: 1_000,
+            ..Message::default()
+        },
+    )
 }
 
 fn heartbeat_response(from: u64, to: u64) -> RaftMessages {
-    message(MessageType::MsgHeartbeatResponse, Message { from, to, term: 1, ..Message::default() })
+    message(
+        MessageType::MsgHeartbeatResponse,
+        Message {
+            from,
+            to,
+            term: 1,
+            ..Message::default()
+        },
+    )
 }
 
 fn message(kind: MessageType, mut message: Message) -> RaftMessages {
     message.set_msg_type(kind);
-    RaftMessages { messages: vec![wire::encode(&message).unwrap()], hello: None }
+    RaftMessages {
+        messages: vec![wire::encode(&message).unwrap()],
+        hello: None,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,31 +218,66 @@ async fn raft_messages_are_rejected_unless_sender_is_manager_using_its_own_id() 
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let third = 6 - leader - other;
     let term = group.raft(leader).status().borrow().term;
-    let lost = RaftHello { from: other, to: leader, addr: "nowhere".to_owned() };
-    let lost = RaftMessages { messages: Vec::new(), hello: Some(lost) };
+    let lost = RaftHello {
+        from: other,
+        to: leader,
+        addr: "nowhere".to_owned(),
+    };
+    let lost = RaftMessages {
+        messages: Vec::new(),
+        hello: Some(lost),
+    };
     let streams = [
-        (group.as_manager(other, leader).await, vec![lost], Code::InvalidArgument),
+        (
+            group.as_manager(other, leader).await,
+            vec![lost],
+            Code::InvalidArgument,
+        ),
         (
             group.as_unknown_node(Role::Worker, leader).await,
             vec![hello(other, leader)],
             Code::PermissionDenied,
         ),
-        (group.as_unknown_node(Role::Manager, leader).await, vec![hello(9, leader)], Code::PermissionDenied),
+        (
+            group.as_unknown_node(Role::Manager, leader).await,
+            vec![hello(9, leader)],
+            Code::PermissionDenied,
+        ),
         (
             group.as_unknown_node(Role::Manager, leader).await,
             vec![hello(other, leader)],
             Code::PermissionDenied,
         ),
-        (group.as_manager(other, leader).await, vec![hello(third, leader)], Code::PermissionDenied),
-        (group.as_manager(other, leader).await, vec![hello(leader, leader)], Code::FailedPrecondition),
-        (group.as_manager(other, leader).await, vec![hello(other, third)], Code::FailedPrecondition),
-        (group.as_manager(other, leader).await, vec![hello(0, leader)], Code::FailedPrecondition),
+        (
+            group.as_manager(other, leader).await,
+            vec![hello(third, leader)],
+            Code::PermissionDenied,
+        ),
+        (
+            group.as_manager(other, leader).await,
+            vec![hello(leader, leader)],
+            Code::FailedPrecondition,
+        ),
+        (
+            group.as_manager(other, leader).await,
+            vec![hello(other, third)],
+            Code::FailedPrecondition,
+        ),
+        (
+            group.as_manager(other, leader).await,
+            vec![hello(0, leader)],
+            Code::FailedPrecondition,
+        ),
         (
             group.as_manager(other, leader).await,
             vec![high_term_heartbeat(other, leader)],
             Code::InvalidArgument,
         ),
-        (group.as_manager(other, leader).await, vec![], Code::InvalidArgument),
+        (
+            group.as_manager(other, leader).await,
+            vec![],
+            Code::InvalidArgument,
+        ),
     ];
     for (number, (mut client, messages, code)) in streams.into_iter().enumerate() {
         let response = client.messages(tokio_stream::iter(messages)).await;
@@ -207,11 +286,18 @@ async fn raft_messages_are_rejected_unless_sender_is_manager_using_its_own_id() 
     // Send one Raft heartbeat with a wrong sender and another with a wrong recipient. The leader must ignore both and
     // keep the stream open.
     let mut client = group.as_manager(other, leader).await;
-    let batches =
-        [hello(other, leader), high_term_heartbeat(third, leader), high_term_heartbeat(other, third)];
+    let batches = [
+        hello(other, leader),
+        high_term_heartbeat(third, leader),
+        high_term_heartbeat(other, third),
+    ];
     client.messages(tokio_stream::iter(batches)).await.unwrap();
     let state = group.raft(leader).status().borrow().clone();
-    assert_eq!((state.term, state.leader), (term, Some(leader)), "no rejected message should reach Raft");
+    assert_eq!(
+        (state.term, state.leader),
+        (term, Some(leader)),
+        "no rejected message should reach Raft"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -221,12 +307,22 @@ async fn invalid_or_unauthorized_snapshots_are_rejected() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let parts = |mut message: Message| -> Vec<RaftPart> {
         message.mut_snapshot().data = vec![7; 3 << 20].into();
-        wire::chunks::split(&message, 1).unwrap().map(|part| RaftPart { part }).collect()
+        wire::chunks::split(&message, 1)
+            .unwrap()
+            .map(|part| RaftPart { part })
+            .collect()
     };
-    let message = Message { from: leader, to: follower, ..Message::default() };
+    let message = Message {
+        from: leader,
+        to: follower,
+        ..Message::default()
+    };
     let mut snapshot = message.clone();
     snapshot.set_msg_type(MessageType::MsgSnapshot);
-    let elsewhere = Message { to: leader, ..snapshot.clone() };
+    let elsewhere = Message {
+        to: leader,
+        ..snapshot.clone()
+    };
     let short = parts(snapshot.clone()).into_iter().take(2).collect();
     for (sent, code) in [
         (parts(message), Code::InvalidArgument),
@@ -252,7 +348,12 @@ async fn raft_stream_is_closed_when_sender_reconnects_or_is_removed() {
     group.kill(gone).await;
     // Wait until the killed manager counts as inactive. Its next activity then proves that the first stream is open.
     let mut active = group.raft(leader).active_peers();
-    drop(timeout(TEST_TIMEOUT, active.wait_for(|peers| !peers.contains(&gone))).await.unwrap().unwrap());
+    drop(
+        timeout(TEST_TIMEOUT, active.wait_for(|peers| !peers.contains(&gone)))
+            .await
+            .unwrap()
+            .unwrap(),
+    );
     let (first, first_ended) = open_stream(&group, gone, leader).await;
     let become_active = async {
         while !active.borrow().contains(&gone) {

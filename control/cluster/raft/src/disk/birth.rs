@@ -16,7 +16,10 @@ pub fn record_path(state: &Path) -> PathBuf {
 /// Returns a file's creation time in nanoseconds since the Unix epoch, if the file system provides it.
 pub fn creation_time(file: &Path) -> Option<u128> {
     let creation_time = fs::metadata(file).and_then(|file| file.created()).ok()?;
-    creation_time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_nanos())
+    creation_time
+        .duration_since(UNIX_EPOCH)
+        .ok()
+        .map(|since| since.as_nanos())
 }
 
 /// Durably renames `new` to `state`, and records the new creation time. The record is absent during the rename, so
@@ -29,8 +32,14 @@ pub(super) fn replace_state_file(new: &Path, state: &Path) -> io::Result<()> {
     }
     fs::rename(new, state)?;
     sync_directory(state)?;
-    let Some(time) = creation_time(state) else { return Ok(()) };
-    let file = File::options().write(true).create_new(true).mode(0o600).open(record);
+    let Some(time) = creation_time(state) else {
+        return Ok(());
+    };
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(record);
     if let Err(error) = file.and_then(|mut file| file.write_all(time.to_string().as_bytes())) {
         tracing::warn!(%error, "failed to record when the Raft state was created");
     }

@@ -56,7 +56,9 @@ impl Body {
     /// Converts an offset from the end of the header to an offset from the start of the file. Fails on overflow, since
     /// a corrupt file can contain any offset.
     fn file_offset(offset: u64) -> io::Result<u64> {
-        offset.checked_add(HEADER_BYTES as u64).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        offset
+            .checked_add(HEADER_BYTES as u64)
+            .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 

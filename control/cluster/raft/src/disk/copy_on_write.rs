@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend};
 
 use super::body::forward_locks;
@@ -36,12 +36,12 @@ impl<B: StorageBackend> CopyOnWrite<B> {
     /// Creates a view of `file`. The view never writes to the file, but locking requires it to be open for writing.
     pub fn new(file: B) -> io::Result<Self> {
         let len = file.len()?;
-        let changed = Mutex::new(Changed { pages: HashMap::new(), len, visible: len });
+        let changed = Mutex::new(Changed {
+            pages: HashMap::new(),
+            len,
+            visible: len,
+        });
         Ok(Self { file, changed })
-    }
-
-    fn changed(&self) -> MutexGuard<'_, Changed> {
-        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads page `number` from the underlying file. Bytes at or beyond the offset `visible` read as zero.
@@ -84,12 +84,15 @@ fn to_usize(value: u64) -> usize {
 
 impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.changed().len)
+        Ok(self.changed.lock().len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let changed = self.changed();
-        if offset.checked_add(out.len() as u64).is_none_or(|end| end > changed.len) {
+        let changed = self.changed.lock();
+        if offset
+            .checked_add(out.len() as u64)
+            .is_none_or(|end| end > changed.len)
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         for (number, in_page, in_out) in split_into_pages(offset, out.len()) {
@@ -102,7 +105,7 @@ impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut changed = self.changed();
+        let mut changed = self.changed.lock();
         changed.pages.retain(|number, _| number * PAGE < len);
         if let Some(page) = changed.pages.get_mut(&(len / PAGE)) {
             page[to_usize(len % PAGE)..].fill(0);
@@ -117,7 +120,7 @@ impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut changed = self.changed();
+        let mut changed = self.changed.lock();
         let visible = changed.visible;
         for (number, in_page, in_data) in split_into_pages(offset, data.len()) {
             let page = match changed.pages.entry(number) {
@@ -145,7 +148,11 @@ mod tests {
             .map(|byte| u8::try_from(byte % 251).expect("value should fit the integer type"))
             .collect();
         std::fs::write(&path, &original).expect("write should succeed");
-        let file = std::fs::File::options().read(true).write(true).open(&path).expect("file should open");
+        let file = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(&path)
+            .expect("file should open");
         let file = redb::backends::FileBackend::new(file).expect("file should be accessible");
         let view = CopyOnWrite::new(file).expect("copy-on-write view should be created");
 

@@ -28,7 +28,10 @@ pub struct KeyRing {
 impl KeyRing {
     /// Creates a key ring that contains only `current`.
     pub fn new(current: DataKey) -> Self {
-        Self { current, previous: Vec::new() }
+        Self {
+            current,
+            previous: Vec::new(),
+        }
     }
 
     /// Adds a previous key for decrypting older rows. Those rows are encrypted with the current key when they are
@@ -44,7 +47,9 @@ impl KeyRing {
     }
 
     pub(super) fn find(&self, id: u32) -> Option<&DataKey> {
-        std::iter::once(&self.current).chain(&self.previous).find(|key| key.id == id)
+        std::iter::once(&self.current)
+            .chain(&self.previous)
+            .find(|key| key.id == id)
     }
 }
 
@@ -67,9 +72,9 @@ impl Encryption {
             (Self::Plaintext, Self::Plaintext) => None,
             (Self::Encrypted(_), Self::Plaintext) => Some(0),
             (Self::Plaintext, Self::Encrypted(keys)) => Some(keys.current().id),
-            (Self::Encrypted(now), Self::Encrypted(before)) => {
-                Some(before.current()).filter(|key| now.find(key.id) != Some(key)).map(|key| key.id)
-            }
+            (Self::Encrypted(now), Self::Encrypted(before)) => Some(before.current())
+                .filter(|key| now.find(key.id) != Some(key))
+                .map(|key| key.id),
         }
     }
 }

@@ -78,11 +78,18 @@ pub(super) fn check(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
     if magic != MAGIC || checksum_of(covered) != checksum {
         return Err(HeaderError::Magic);
     }
-    let found = format.try_into().map(u32::from_le_bytes).map_err(|_| HeaderError::Magic)?;
+    let found = format
+        .try_into()
+        .map(u32::from_le_bytes)
+        .map_err(|_| HeaderError::Magic)?;
     if found != FORMAT {
         return Err(HeaderError::Format { found });
     }
-    if backend.len()? > HEADER_BYTES as u64 { Ok(()) } else { Err(HeaderError::Magic) }
+    if backend.len()? > HEADER_BYTES as u64 {
+        Ok(())
+    } else {
+        Err(HeaderError::Magic)
+    }
 }
 
 /// Writes a record to the header that marks commit number `commit` as durable. Does not sync the file.
@@ -106,11 +113,17 @@ pub(super) fn write_record(
     value: &[u8],
 ) -> Result<Option<u64>, HeaderError> {
     let row = row::encode(encryption, row_id(slot), value)?;
-    let mut record = [&u16::try_from(row.len()).unwrap_or(u16::MAX).to_le_bytes(), &row[..]].concat();
+    let mut record = [
+        &u16::try_from(row.len()).unwrap_or(u16::MAX).to_le_bytes(),
+        &row[..],
+    ]
+    .concat();
     record.extend_from_slice(&checksum_of(&record));
     let next = slot + (record.len() as u64).div_ceil(SLOT_BYTES);
     let fits = offset(next) <= HEADER_BYTES as u64;
-    Ok(fits.then(|| backend.write(offset(slot), &record).map(|()| next)).transpose()?)
+    Ok(fits
+        .then(|| backend.write(offset(slot), &record).map(|()| next))
+        .transpose()?)
 }
 
 /// Overwrites `slot` and all later slots with zeros. Does not sync the file.
@@ -132,7 +145,13 @@ pub(super) fn last_commit(backend: &dyn StorageBackend, encryption: &Encryption)
     // Read only the sectors of the prefix and of the two commit records.
     let mut header = [0; 3 * EMPTY_SLOT.len()];
     backend.read(0, &mut header)?;
-    let commit = |slot| read_record(&header, encryption, slot)?.0.try_into().map(u64::from_le_bytes).ok();
+    let commit = |slot| {
+        read_record(&header, encryption, slot)?
+            .0
+            .try_into()
+            .map(u64::from_le_bytes)
+            .ok()
+    };
     commit(0).max(commit(1)).ok_or(HeaderError::NoRecord)
 }
 
@@ -143,7 +162,10 @@ pub(super) fn read_record(header: &[u8], encryption: &Encryption, slot: u64) -> 
     let (record, rest) = rest.split_at_checked(2 + usize::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
     let record = rest.starts_with(&checksum_of(record)).then_some(record)?;
     let value = row::decode(encryption, row_id(slot), &record[2..]).ok()?;
-    Some((value.into_owned(), slot + ((record.len() + CHECKSUM_BYTES) as u64).div_ceil(SLOT_BYTES)))
+    Some((
+        value.into_owned(),
+        slot + ((record.len() + CHECKSUM_BYTES) as u64).div_ceil(SLOT_BYTES),
+    ))
 }
 
 fn checksum_of(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -152,7 +174,10 @@ fn checksum_of(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 fn row_id(slot: u64) -> RowId<'static> {
-    RowId { table: "header", key: RowKey::Number(slot) }
+    RowId {
+        table: "header",
+        key: RowKey::Number(slot),
+    }
 }
 
 /// Returns the file offset of `slot`, a 512-byte sector of the header. Each record starts in a new sector, so a
@@ -172,7 +197,9 @@ mod tests {
     fn page(commits: std::ops::Range<u64>) -> InMemoryBackend {
         let backend = InMemoryBackend::new();
         create(&backend).expect("state should be created");
-        backend.set_len(HEADER_BYTES as u64 + PAGE).expect("resize should succeed");
+        backend
+            .set_len(HEADER_BYTES as u64 + PAGE)
+            .expect("resize should succeed");
         for commit in commits {
             record_commit(&backend, &Encryption::Plaintext, commit).expect("commit should be recorded");
         }
@@ -181,16 +208,26 @@ mod tests {
 
     fn flip(backend: &InMemoryBackend, bit: u64) {
         let mut byte = [0];
-        backend.read(bit / 8, &mut byte).expect("offset should be in range");
-        backend.write(bit / 8, &[byte[0] ^ (1 << (bit % 8))]).expect("offset should be in range");
+        backend
+            .read(bit / 8, &mut byte)
+            .expect("offset should be in range");
+        backend
+            .write(bit / 8, &[byte[0] ^ (1 << (bit % 8))])
+            .expect("offset should be in range");
     }
 
     #[test]
     fn last_commit_is_read_from_newest_record_in_header() {
         let backend = page(1..8);
         check(&backend).expect("header should be valid");
-        assert_eq!(last_commit(&backend, &Encryption::Plaintext).expect("commit should be recorded"), 7);
-        assert!(matches!(last_commit(&page(1..1), &Encryption::Plaintext), Err(HeaderError::NoRecord)));
+        assert_eq!(
+            last_commit(&backend, &Encryption::Plaintext).expect("commit should be recorded"),
+            7
+        );
+        assert!(matches!(
+            last_commit(&page(1..1), &Encryption::Plaintext),
+            Err(HeaderError::NoRecord)
+        ));
     }
 
     #[test]

@@ -51,12 +51,19 @@ pub(super) fn append(
     commit: u64,
     write: &WriteBatch,
 ) -> Result<Option<u64>, HeaderError> {
-    encode(commit, write).map_or(Ok(None), |record| header::write_record(backend, encryption, slot, &record))
+    encode(commit, write).map_or(Ok(None), |record| {
+        header::write_record(backend, encryption, slot, &record)
+    })
 }
 
 fn encode(
     commit: u64,
-    WriteBatch { snapshot, compact, entries, hard_state }: &WriteBatch,
+    WriteBatch {
+        snapshot,
+        compact,
+        entries,
+        hard_state,
+    }: &WriteBatch,
 ) -> Option<Vec<u8>> {
     let bytes: u64 = entries.iter().map(|entry| u64::from(entry.compute_size())).sum();
     if snapshot.is_some() || compact.is_some() || bytes > HEADER_BYTES as u64 {
@@ -64,8 +71,17 @@ fn encode(
     }
     let entries = entries.iter().map(|it| it.write_to_bytes().map(ByteVec::from));
     let entries = entries.collect::<Result<_, _>>().ok()?;
-    let hard_state = hard_state.as_ref().map(Message::write_to_bytes).transpose().ok()?.map(ByteVec::from);
-    Some(mesh_encoding::encode(&Record { commit, entries, hard_state }))
+    let hard_state = hard_state
+        .as_ref()
+        .map(Message::write_to_bytes)
+        .transpose()
+        .ok()?
+        .map(ByteVec::from);
+    Some(mesh_encoding::encode(&Record {
+        commit,
+        entries,
+        hard_state,
+    }))
 }
 
 /// Returns the journaled writes that follow commit number `last`, in order. Stops at the first record that is torn,
@@ -74,10 +90,25 @@ pub(super) fn read(header: &[u8], encryption: &Encryption, last: u64) -> Vec<Wri
     let records = (last + 1..).scan(FIRST_SLOT, |slot, expected| {
         let (record, next) = header::read_record(header, encryption, *slot)?;
         *slot = next;
-        let Record { commit, entries, hard_state } = mesh_encoding::decode(&record).ok()?;
-        let entries = entries.iter().map(|it| Entry::parse_from_bytes(it)).collect::<Result<_, _>>().ok()?;
-        let hard_state = hard_state.map(|it| HardState::parse_from_bytes(&it)).transpose().ok()?;
-        (commit == expected).then(|| WriteBatch { entries, hard_state, ..WriteBatch::default() })
+        let Record {
+            commit,
+            entries,
+            hard_state,
+        } = mesh_encoding::decode(&record).ok()?;
+        let entries = entries
+            .iter()
+            .map(|it| Entry::parse_from_bytes(it))
+            .collect::<Result<_, _>>()
+            .ok()?;
+        let hard_state = hard_state
+            .map(|it| HardState::parse_from_bytes(&it))
+            .transpose()
+            .ok()?;
+        (commit == expected).then(|| WriteBatch {
+            entries,
+            hard_state,
+            ..WriteBatch::default()
+        })
     });
     records.collect()
 }

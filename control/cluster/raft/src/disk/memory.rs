@@ -27,7 +27,14 @@ pub struct MemoryDisk {
 impl MemoryDisk {
     /// Creates a disk whose durable state is `saved`.
     pub fn create(saved: PersistentState) -> Self {
-        Self { durable: saved, unsynced: Vec::new(), delayed: Vec::new(), fault: None, space: None, syncs: 0 }
+        Self {
+            durable: saved,
+            unsynced: Vec::new(),
+            delayed: Vec::new(),
+            fault: None,
+            space: None,
+            syncs: 0,
+        }
     }
 
     /// Injects `fault` into all future syncs.
@@ -56,7 +63,11 @@ impl MemoryDisk {
 impl Disk for MemoryDisk {
     fn append(&mut self, write: &WriteBatch) -> Result<(), DiskError> {
         match &mut self.space {
-            Some(0) => return Err(DiskError::Full { path: "memory".into() }),
+            Some(0) => {
+                return Err(DiskError::Full {
+                    path: "memory".into(),
+                });
+            }
             Some(left) => *left -= 1,
             None => {}
         }
@@ -81,7 +92,9 @@ impl Disk for MemoryDisk {
 
     fn recover(&mut self) -> Result<(), DiskError> {
         if self.space == Some(0) {
-            return Err(DiskError::Full { path: "memory".into() });
+            return Err(DiskError::Full {
+                path: "memory".into(),
+            });
         }
         self.unsynced.clear();
         Ok(())

@@ -83,12 +83,24 @@ impl RedbDisk {
         saved: &PersistentState,
     ) -> Result<Self, DiskError> {
         if path.exists() {
-            return Err(DiskError::Exists { path: path.to_owned() });
+            return Err(DiskError::Exists {
+                path: path.to_owned(),
+            });
         }
         let temp_path = path.with_extension("new");
         let io = |operation| move |source| DiskError::io(path, operation, source);
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(&temp_path);
-        Self::initialize(path, encryption, saved, &file_backend(path, file.map_err(io("create"))?)?)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&temp_path);
+        Self::initialize(
+            path,
+            encryption,
+            saved,
+            &file_backend(path, file.map_err(io("create"))?)?,
+        )?;
         std::fs::hard_link(&temp_path, path).map_err(io("create"))?;
         std::fs::remove_file(&temp_path).map_err(io("create"))?;
         sync_directory(path).map_err(io("create"))?;
@@ -109,15 +121,20 @@ impl RedbDisk {
         let database = builder()
             .create_with_backend(Body(Arc::clone(backend)))
             .map_err(|error| redb_error(path, "create", error.into()))?;
-        let txn = database.begin_write().map_err(|error| redb_error(path, "write", error.into()))?;
+        let txn = database
+            .begin_write()
+            .map_err(|error| redb_error(path, "write", error.into()))?;
         table::create(&txn, encryption, saved)
             .and_then(|()| table::put_commit(&txn, encryption, 1))
             .map_err(|error| table_error(path, "write", error))?;
-        txn.commit().map_err(|error| redb_error(path, "write", error.into()))?;
+        txn.commit()
+            .map_err(|error| redb_error(path, "write", error.into()))?;
         header::record_commit(&**backend, encryption, 1)
             .map_err(|error| header_error(path, "write", error))?;
         drop(database);
-        backend.sync_data().map_err(|source| DiskError::io(path, "write", source))
+        backend
+            .sync_data()
+            .map_err(|source| DiskError::io(path, "write", source))
     }
 
     /// Verifies, loads and opens a state file.
@@ -183,26 +200,37 @@ impl RedbDisk {
     fn begin(&mut self) -> Result<WriteTransaction, DiskError> {
         match (self.txn.take(), &self.database) {
             (Some(txn), _) => Ok(txn),
-            (None, Some(database)) => {
-                database.begin_write().map_err(|error| redb_error(&self.path, "write", error.into()))
-            }
-            (None, None) => Err(DiskError::Missing { path: self.path.clone() }),
+            (None, Some(database)) => database
+                .begin_write()
+                .map_err(|error| redb_error(&self.path, "write", error.into())),
+            (None, None) => Err(DiskError::Missing {
+                path: self.path.clone(),
+            }),
         }
     }
 
     /// Writes the pending batch of changes to the write-ahead journal and syncs the journal. Returns `false` if the
     /// journal cannot be used. The caller must then commit to redb instead.
     fn sync_journal(&mut self, commit: u64) -> Result<bool, HeaderError> {
-        let (Some(slot), [write]) = (self.journal_slot.take(), &self.unsynced[..]) else { return Ok(false) };
+        let (Some(slot), [write]) = (self.journal_slot.take(), &self.unsynced[..]) else {
+            return Ok(false);
+        };
         self.journal_slot = journal::append(&*self.backend, &self.encryption, slot, commit, write)?;
-        Ok(self.journal_slot.map(|_| self.backend.sync_data()).transpose()?.is_some())
+        Ok(self
+            .journal_slot
+            .map(|_| self.backend.sync_data())
+            .transpose()?
+            .is_some())
     }
 
     /// Writes the state that is committed in redb to a new state file at `path`, and opens that file.
     fn copy_to(&self, path: &Path) -> Result<Self, DiskError> {
-        let database =
-            self.database.as_ref().ok_or_else(|| DiskError::Missing { path: self.path.clone() })?;
-        let txn = database.begin_read().map_err(|error| redb_error(&self.path, "read", error.into()))?;
+        let database = self.database.as_ref().ok_or_else(|| DiskError::Missing {
+            path: self.path.clone(),
+        })?;
+        let txn = database
+            .begin_read()
+            .map_err(|error| redb_error(&self.path, "read", error.into()))?;
         let saved =
             table::read(&txn, &self.encryption).map_err(|error| table_error(&self.path, "read", error))?;
         let failed = |source| DiskError::io(path, "create", source);
@@ -262,7 +290,10 @@ impl Disk for RedbDisk {
     fn sync(&mut self) -> Result<(), DiskError> {
         let Some(txn) = self.txn.take() else { return Ok(()) };
         let commit = self.commit + 1;
-        if self.sync_journal(commit).map_err(|error| header_error(&self.path, "write", error))? {
+        if self
+            .sync_journal(commit)
+            .map_err(|error| header_error(&self.path, "write", error))?
+        {
             self.txn = Some(txn);
             self.journaled.append(&mut self.unsynced);
         } else {
@@ -270,7 +301,8 @@ impl Disk for RedbDisk {
             table::write(&txn, &self.encryption, &writes)
                 .and_then(|()| table::put_commit(&txn, &self.encryption, commit))
                 .map_err(|error| table_error(&self.path, "write", error))?;
-            txn.commit().map_err(|error| redb_error(&self.path, "write", error.into()))?;
+            txn.commit()
+                .map_err(|error| redb_error(&self.path, "write", error.into()))?;
             self.journal_slot = Some(journal::FIRST_SLOT);
             if let Some(reserve) = &mut self.reserve {
                 reserve.restore_if_released();
@@ -298,7 +330,11 @@ impl Disk for RedbDisk {
     }
 
     fn sync_deferred(&mut self) -> Result<(), DiskError> {
-        if self.journal_slot.take_if(|slot| *slot > journal::FIRST_SLOT + journal::RETAINED_SLOTS).is_some() {
+        if self
+            .journal_slot
+            .take_if(|slot| *slot > journal::FIRST_SLOT + journal::RETAINED_SLOTS)
+            .is_some()
+        {
             self.sync()?;
         }
         if !std::mem::take(&mut self.header_unsynced) {
@@ -307,12 +343,17 @@ impl Disk for RedbDisk {
         if let Some(reserve) = &mut self.reserve {
             reserve.renew();
         }
-        self.backend.sync_data().map_err(|source| DiskError::io(&self.path, "write", source))
+        self.backend
+            .sync_data()
+            .map_err(|source| DiskError::io(&self.path, "write", source))
     }
 
     fn reencrypt(&mut self, encryption: &Encryption) -> Result<(), DiskError> {
         if let Some(id) = encryption.missing_key(&self.encryption) {
-            return Err(DiskError::MissingKey { path: self.path.clone(), id });
+            return Err(DiskError::MissingKey {
+                path: self.path.clone(),
+                id,
+            });
         }
         self.encryption = encryption.clone();
         self.reencrypting = Some(ReencryptCursor::default());
@@ -320,7 +361,9 @@ impl Disk for RedbDisk {
     }
 
     fn reencrypt_some(&mut self) -> Result<bool, DiskError> {
-        let Some(cursor) = self.reencrypting else { return Ok(true) };
+        let Some(cursor) = self.reencrypting else {
+            return Ok(true);
+        };
         let txn = self.begin()?;
         let cursor = table::reencrypt(&txn, &self.encryption, cursor, REENCRYPT_BYTES)
             .map_err(|error| table_error(&self.path, "write", error))?;
@@ -347,7 +390,9 @@ impl Disk for RedbDisk {
         let temp_path = self.path.with_extension("new");
         // A file that a crash has left behind must not be truncated, because it can be a hard link to the state file.
         let _ = std::fs::remove_file(&temp_path);
-        let copy = self.copy_to(&temp_path).inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
+        let copy = self
+            .copy_to(&temp_path)
+            .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
         // This error is never `Full`, because writes must stop while it is unknown which file would survive a crash.
         replace_state_file(&temp_path, &self.path).map_err(|source| DiskError::Io {
             path: self.path.clone(),
@@ -389,8 +434,11 @@ fn verify(
         let view = CopyOnWrite::new(Body(Arc::clone(backend)));
         let database = open_checked(path, view.map_err(|source| DiskError::io(path, "open", source))?)?;
         let (txn, commit) = replay(path, encryption, &database, backend)?;
-        txn.commit().map_err(|error| redb_error(path, "read", error.into()))?;
-        let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
+        txn.commit()
+            .map_err(|error| redb_error(path, "read", error.into()))?;
+        let txn = database
+            .begin_read()
+            .map_err(|error| redb_error(path, "read", error.into()))?;
         let saved = table::read(&txn, encryption).map_err(|error| table_error(path, "read", error))?;
         Ok((saved, commit))
     }));
@@ -416,11 +464,15 @@ fn replay(
     backend: &Backend,
 ) -> Result<(WriteTransaction, u64), DiskError> {
     let failed = |error| table_error(path, "read", error);
-    let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
+    let txn = database
+        .begin_read()
+        .map_err(|error| redb_error(path, "read", error.into()))?;
     let commit = table::commit(&txn, encryption).map_err(failed)?;
     let header = header::read(&**backend).map_err(|error| header_error(path, "read", error))?;
     let writes = journal::read(&header, encryption, commit);
-    let txn = database.begin_write().map_err(|error| redb_error(path, "read", error.into()))?;
+    let txn = database
+        .begin_write()
+        .map_err(|error| redb_error(path, "read", error.into()))?;
     table::write(&txn, encryption, &writes).map_err(failed)?;
     Ok((txn, commit + writes.len() as u64))
 }
@@ -434,33 +486,47 @@ fn open_checked(path: &Path, body: impl StorageBackend) -> Result<Database, Disk
     body.read(FLAGS, &mut flags)
         .and_then(|()| body.write(FLAGS, &[flags[0] & !TWO_PHASE | UNCLEAN]))
         .map_err(|error| redb_error(path, "open", redb::Error::Io(error)))?;
-    builder().create_with_backend(body).map_err(|error| redb_error(path, "open", error.into()))
+    builder()
+        .create_with_backend(body)
+        .map_err(|error| redb_error(path, "open", error.into()))
 }
 
 fn rolled_back(path: &Path, commit: u64, recorded: u64) -> DiskError {
     let what = format!(
         "transaction {recorded} was committed to disk, but no transaction after {commit} can be read"
     );
-    DiskError::Corrupt { path: path.to_owned(), what }
+    DiskError::Corrupt {
+        path: path.to_owned(),
+        what,
+    }
 }
 
 fn header_error(path: &Path, operation: &'static str, error: HeaderError) -> DiskError {
     match error {
         HeaderError::Io(error) => redb_error(path, operation, redb::Error::Io(error)),
-        HeaderError::Format { found } => {
-            DiskError::Format { path: path.to_owned(), found, known: header::FORMAT }
-        }
-        other => DiskError::Corrupt { path: path.to_owned(), what: other.to_string() },
+        HeaderError::Format { found } => DiskError::Format {
+            path: path.to_owned(),
+            found,
+            known: header::FORMAT,
+        },
+        other => DiskError::Corrupt {
+            path: path.to_owned(),
+            what: other.to_string(),
+        },
     }
 }
 
 fn table_error(path: &Path, operation: &'static str, error: TableError) -> DiskError {
     match error {
         TableError::Redb(error) => redb_error(path, operation, error),
-        TableError::Row(RowDecodeError::NoKey { key: id, .. }) => {
-            DiskError::MissingKey { path: path.to_owned(), id }
-        }
-        other => DiskError::Corrupt { path: path.to_owned(), what: other.to_string() },
+        TableError::Row(RowDecodeError::NoKey { key: id, .. }) => DiskError::MissingKey {
+            path: path.to_owned(),
+            id,
+        },
+        other => DiskError::Corrupt {
+            path: path.to_owned(),
+            what: other.to_string(),
+        },
     }
 }
 
@@ -468,14 +534,22 @@ fn redb_error(path: &Path, operation: &'static str, error: redb::Error) -> DiskE
     use std::io::ErrorKind::{InvalidData, UnexpectedEof};
     match error {
         redb::Error::Io(source) if matches!(source.kind(), UnexpectedEof | InvalidData) => {
-            DiskError::Corrupt { path: path.to_owned(), what: source.to_string() }
+            DiskError::Corrupt {
+                path: path.to_owned(),
+                what: source.to_string(),
+            }
         }
         redb::Error::Io(source) => DiskError::io(path, operation, source),
-        redb::Error::DatabaseAlreadyOpen => DiskError::InUse { path: path.to_owned() },
+        redb::Error::DatabaseAlreadyOpen => DiskError::InUse {
+            path: path.to_owned(),
+        },
         redb::Error::PreviousIo => {
             DiskError::io(path, operation, std::io::Error::other("an earlier write failed"))
         }
-        other => DiskError::Corrupt { path: path.to_owned(), what: other.to_string() },
+        other => DiskError::Corrupt {
+            path: path.to_owned(),
+            what: other.to_string(),
+        },
     }
 }
 

@@ -47,7 +47,13 @@ impl Reserve {
         let placeholder = path.with_extension("reserve");
         let reserved = fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK);
         let _ = fs::remove_file(&placeholder);
-        let mut reserve = Self { file, placeholder, size: None, reserved, blocks: 0 };
+        let mut reserve = Self {
+            file,
+            placeholder,
+            size: None,
+            reserved,
+            blocks: 0,
+        };
         reserve.renew();
         reserve.blocks = reserve.count_blocks();
         Some(reserve)
@@ -70,16 +76,24 @@ impl Reserve {
     /// Preallocates disk space beyond the end of the file if the file's size has changed since the last reservation. No
     /// more space is reserved if the file system is full or does not support `fallocate`.
     pub fn renew(&mut self) {
-        let Ok(size) = self.file.metadata().map(|file| file.size()) else { return };
+        let Ok(size) = self.file.metadata().map(|file| file.size()) else {
+            return;
+        };
         if self.size == Some(size) {
             return;
         }
         let free = fstatvfs(&self.file).map_or(0, |disk| disk.blocks_available() * disk.fragment_size());
         let on_tmpfs = fstatfs(&self.file).is_ok_and(|disk| disk.filesystem_type() == TMPFS_MAGIC);
-        let largest = if on_tmpfs { MAX_RESERVE_BYTES_TMPFS } else { MAX_RESERVE_BYTES };
-        if let Some(reserved) =
-            allocate(&self.file, size, largest.min(self.reserved.max(free / FREE_SPACE_DIVISOR)))
-        {
+        let largest = if on_tmpfs {
+            MAX_RESERVE_BYTES_TMPFS
+        } else {
+            MAX_RESERVE_BYTES
+        };
+        if let Some(reserved) = allocate(
+            &self.file,
+            size,
+            largest.min(self.reserved.max(free / FREE_SPACE_DIVISOR)),
+        ) {
             (self.size, self.reserved) = (Some(size), reserved);
         }
     }
@@ -87,9 +101,17 @@ impl Reserve {
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        let placeholder =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.placeholder);
-        if placeholder.ok().and_then(|file| allocate(&file, 0, self.reserved)).is_none() {
+        let placeholder = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&self.placeholder);
+        if placeholder
+            .ok()
+            .and_then(|file| allocate(&file, 0, self.reserved))
+            .is_none()
+        {
             let _ = fs::remove_file(&self.placeholder);
         }
     }
@@ -99,7 +121,10 @@ impl Drop for Reserve {
 /// 7/8 of `length`, then 6/8, and so on. Returns the number of bytes reserved beyond `size`, or `None` if all attempts
 /// fail.
 fn allocate(file: &File, size: u64, length: u64) -> Option<u64> {
-    let mut lengths = (1..=8).rev().map(|eighths| length / 8 * eighths).filter(|length| *length > 0);
+    let mut lengths = (1..=8)
+        .rev()
+        .map(|eighths| length / 8 * eighths)
+        .filter(|length| *length > 0);
     lengths.find(|length| {
         i64::try_from(size + length)
             .is_ok_and(|end| fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, end).is_ok())
@@ -134,7 +159,11 @@ mod tests {
                 reserve.file.set_len(size).expect("file should be accessible");
             }
             reserve.restore_if_released();
-            assert!(reserve.count_blocks() * BLOCK > 1 << 20, "{} blocks", reserve.count_blocks());
+            assert!(
+                reserve.count_blocks() * BLOCK > 1 << 20,
+                "{} blocks",
+                reserve.count_blocks()
+            );
         }
     }
 }

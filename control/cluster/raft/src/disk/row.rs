@@ -92,7 +92,10 @@ pub(super) fn encode(
     value: &[u8],
 ) -> Result<Vec<u8>, RowDecodeError> {
     if value.len() > MAX_VALUE_BYTES {
-        return Err(RowDecodeError::TooLarge { row: id.to_string(), bytes: value.len() });
+        return Err(RowDecodeError::TooLarge {
+            row: id.to_string(),
+            bytes: value.len(),
+        });
     }
     let mut row = Vec::with_capacity(value.len() + OVERHEAD);
     match encryption {
@@ -105,7 +108,10 @@ pub(super) fn encode(
             row.push(ENCRYPTED);
             row.extend_from_slice(&keys.current().id.to_le_bytes());
             row.extend_from_slice(&nonce);
-            let payload = Payload { msg: value, aad: &id.associated_data() };
+            let payload = Payload {
+                msg: value,
+                aad: &id.associated_data(),
+            };
             let ciphertext = cipher(keys.current()).encrypt(&XNonce::from(nonce), payload);
             row.append(&mut ciphertext.map_err(|_| RowDecodeError::Forged { row: id.to_string() })?);
         }
@@ -121,14 +127,20 @@ pub(super) fn decode<'a>(
 ) -> Result<Cow<'a, [u8]>, RowDecodeError> {
     let at = || id.to_string();
     if row.len() > MAX_VALUE_BYTES + OVERHEAD {
-        return Err(RowDecodeError::TooLarge { row: at(), bytes: row.len() });
+        return Err(RowDecodeError::TooLarge {
+            row: at(),
+            bytes: row.len(),
+        });
     }
     match (row, encryption) {
         ([], _) => Err(RowDecodeError::Short { row: at() }),
         ([PLAINTEXT, ..], Encryption::Encrypted(_)) => Err(RowDecodeError::NotEncrypted { row: at() }),
         ([PLAINTEXT, value @ ..], _) => Ok(Cow::Borrowed(value)),
         ([ENCRYPTED, rest @ ..], _) => decrypt(encryption, id, rest).map(Cow::Owned),
-        ([found, ..], _) => Err(RowDecodeError::Format { row: at(), found: *found }),
+        ([found, ..], _) => Err(RowDecodeError::Format {
+            row: at(),
+            found: *found,
+        }),
     }
 }
 
@@ -153,9 +165,17 @@ fn decrypt(encryption: &Encryption, id: RowId<'_>, rest: &[u8]) -> Result<Vec<u8
         Encryption::Plaintext => None,
         Encryption::Encrypted(keys) => keys.find(key_id),
     };
-    let key = key.ok_or_else(|| RowDecodeError::NoKey { row: at(), key: key_id })?;
-    let payload = Payload { msg, aad: &id.associated_data() };
-    cipher(key).decrypt(&XNonce::from(*nonce), payload).map_err(|_| RowDecodeError::Forged { row: at() })
+    let key = key.ok_or_else(|| RowDecodeError::NoKey {
+        row: at(),
+        key: key_id,
+    })?;
+    let payload = Payload {
+        msg,
+        aad: &id.associated_data(),
+    };
+    cipher(key)
+        .decrypt(&XNonce::from(*nonce), payload)
+        .map_err(|_| RowDecodeError::Forged { row: at() })
 }
 
 fn cipher(key: &DataKey) -> XChaCha20Poly1305 {
@@ -167,10 +187,16 @@ mod tests {
     use super::super::encryption::KeyRing;
     use super::*;
 
-    const ROW: RowId<'static> = RowId { table: "log", key: RowKey::Number(7) };
+    const ROW: RowId<'static> = RowId {
+        table: "log",
+        key: RowKey::Number(7),
+    };
 
     fn key(id: u32) -> DataKey {
-        DataKey { id, bytes: [u8::try_from(id).expect("value should fit the integer type"); 32] }
+        DataKey {
+            id,
+            bytes: [u8::try_from(id).expect("value should fit the integer type"); 32],
+        }
     }
 
     fn encrypted_with(id: u32) -> Encryption {
@@ -186,10 +212,16 @@ mod tests {
         for encryption in [Encryption::Plaintext, encrypted_with(1)] {
             let row = encode(&encryption, ROW, b"value").expect("encoding should succeed");
             assert_eq!(decode(&encryption, ROW, &row).as_deref(), Ok(&b"value"[..]));
-            assert_eq!(decode(&encryption, ROW, &[]), Err(RowDecodeError::Short { row: row_7() }));
+            assert_eq!(
+                decode(&encryption, ROW, &[]),
+                Err(RowDecodeError::Short { row: row_7() })
+            );
             assert_eq!(
                 decode(&encryption, ROW, &[9, 1]),
-                Err(RowDecodeError::Format { row: row_7(), found: 9 })
+                Err(RowDecodeError::Format {
+                    row: row_7(),
+                    found: 9
+                })
             );
         }
     }
@@ -197,10 +229,16 @@ mod tests {
     #[test]
     fn oversized_row_is_rejected() {
         let large = vec![PLAINTEXT; MAX_VALUE_BYTES + 1];
-        let refused = RowDecodeError::TooLarge { row: row_7(), bytes: MAX_VALUE_BYTES + 1 };
+        let refused = RowDecodeError::TooLarge {
+            row: row_7(),
+            bytes: MAX_VALUE_BYTES + 1,
+        };
         assert_eq!(encode(&Encryption::Plaintext, ROW, &large), Err(refused));
         let row = vec![PLAINTEXT; MAX_VALUE_BYTES + OVERHEAD + 1];
-        assert!(matches!(decode(&Encryption::Plaintext, ROW, &row), Err(RowDecodeError::TooLarge { .. })));
+        assert!(matches!(
+            decode(&Encryption::Plaintext, ROW, &row),
+            Err(RowDecodeError::TooLarge { .. })
+        ));
     }
 
     #[test]
@@ -221,16 +259,28 @@ mod tests {
         let row = encode(&encrypted_with(1), ROW, b"value").expect("encoding should succeed");
         let broken = |id: RowId<'_>| Err(RowDecodeError::Forged { row: id.to_string() });
         for other in [
-            RowId { table: "log", key: RowKey::Number(8) },
-            RowId { table: "snapshot", key: RowKey::Number(7) },
-            RowId { table: "meta", key: RowKey::Name("node") },
+            RowId {
+                table: "log",
+                key: RowKey::Number(8),
+            },
+            RowId {
+                table: "snapshot",
+                key: RowKey::Number(7),
+            },
+            RowId {
+                table: "meta",
+                key: RowKey::Name("node"),
+            },
         ] {
             assert_eq!(decode(&encrypted_with(1), other, &row), broken(other));
         }
         let no_key = Err(RowDecodeError::NoKey { row: row_7(), key: 1 });
         assert_eq!(decode(&encrypted_with(2), ROW, &row), no_key);
         assert_eq!(decode(&Encryption::Plaintext, ROW, &row), no_key);
-        let wrong = Encryption::Encrypted(KeyRing::new(DataKey { id: 1, bytes: [9; 32] }));
+        let wrong = Encryption::Encrypted(KeyRing::new(DataKey {
+            id: 1,
+            bytes: [9; 32],
+        }));
         assert_eq!(decode(&wrong, ROW, &row), broken(ROW));
         let rotated = Encryption::Encrypted(KeyRing::new(key(2)).with_previous(key(1)));
         assert_eq!(decode(&rotated, ROW, &row).as_deref(), Ok(&b"value"[..]));
@@ -239,6 +289,9 @@ mod tests {
     #[test]
     fn plaintext_row_in_encrypted_file_is_rejected() {
         let row = encode(&Encryption::Plaintext, ROW, b"value").expect("encoding should succeed");
-        assert_eq!(decode(&encrypted_with(1), ROW, &row), Err(RowDecodeError::NotEncrypted { row: row_7() }));
+        assert_eq!(
+            decode(&encrypted_with(1), ROW, &row),
+            Err(RowDecodeError::NotEncrypted { row: row_7() })
+        );
     }
 }

@@ -32,9 +32,15 @@ pub(super) enum TableError {
     #[error(transparent)]
     Row(#[from] RowDecodeError),
     #[error("{what}: {source}")]
-    Proto { what: &'static str, source: protobuf::ProtobufError },
+    Proto {
+        what: &'static str,
+        source: protobuf::ProtobufError,
+    },
     #[error("{what}: {source}")]
-    Decode { what: &'static str, source: mesh_encoding::DecodeError },
+    Decode {
+        what: &'static str,
+        source: mesh_encoding::DecodeError,
+    },
     #[error("{what} is missing")]
     Missing { what: &'static str },
     #[error("expected log entry {wanted}, found entry {found}")]
@@ -114,7 +120,9 @@ pub(super) fn write(
 }
 
 fn append(txn: &WriteTransaction, encryption: &Encryption, entries: &[Entry]) -> Result<(), TableError> {
-    let Some(first) = entries.first() else { return Ok(()) };
+    let Some(first) = entries.first() else {
+        return Ok(());
+    };
     let mut log = txn.open_table(LOG)?;
     log.retain_in(first.index.., |_, _| false)?;
     for entry in entries {
@@ -133,7 +141,10 @@ fn compact_log(txn: &WriteTransaction, encryption: &Encryption, compact: Compact
         Compact::UpTo(position) => {
             // Do nothing if the log is already compacted beyond `position`. This can happen if an earlier compaction
             // reported an error but still reached the disk.
-            if log.first()?.is_some_and(|(first, _)| first.value() > position.index + 1) {
+            if log
+                .first()?
+                .is_some_and(|(first, _)| first.value() > position.index + 1)
+            {
                 return Ok(());
             }
             log.retain_in(..=position.index, |_, _| false)?;
@@ -144,7 +155,15 @@ fn compact_log(txn: &WriteTransaction, encryption: &Encryption, compact: Compact
             position
         }
     };
-    put(txn, encryption, "compacted", &StoredPosition { index: position.index, term: position.term })
+    put(
+        txn,
+        encryption,
+        "compacted",
+        &StoredPosition {
+            index: position.index,
+            term: position.term,
+        },
+    )
 }
 
 fn put_snapshot(
@@ -160,15 +179,29 @@ fn put_snapshot(
             row::encode(encryption, numbered_row_id("snapshot", number), piece)?.as_slice(),
         )?;
     }
-    let metadata = snapshot.get_metadata().write_to_bytes().map_err(proto("snapshot"))?;
-    put(txn, encryption, "snapshot", &SnapshotHeader { metadata, bytes: snapshot.get_data().len() as u64 })
+    let metadata = snapshot
+        .get_metadata()
+        .write_to_bytes()
+        .map_err(proto("snapshot"))?;
+    put(
+        txn,
+        encryption,
+        "snapshot",
+        &SnapshotHeader {
+            metadata,
+            bytes: snapshot.get_data().len() as u64,
+        },
+    )
 }
 
 /// Reads the entire persistent state. Fails if a row is missing or invalid, or if the log has a gap.
 pub(super) fn read(txn: &ReadTransaction, encryption: &Encryption) -> Result<PersistentState, TableError> {
     let hard_state: ByteVec = get(txn, encryption, "hard_state")?;
     let compacted: StoredPosition = get(txn, encryption, "compacted")?;
-    let compacted = LogPosition { index: compacted.index, term: compacted.term };
+    let compacted = LogPosition {
+        index: compacted.index,
+        term: compacted.term,
+    };
     Ok(PersistentState {
         raft_id: get(txn, encryption, "raft_id")?,
         hard_state: HardState::parse_from_bytes(&hard_state).map_err(proto("hard state"))?,
@@ -190,7 +223,10 @@ fn read_log(
         let bytes = row::decode(encryption, numbered_row_id("log", key.value()), row.value())?;
         let entry = Entry::parse_from_bytes(&bytes).map_err(proto("log entry"))?;
         if key.value() != wanted || entry.index != wanted {
-            return Err(TableError::Gap { found: key.value(), wanted });
+            return Err(TableError::Gap {
+                found: key.value(),
+                wanted,
+            });
         }
         entries.push(entry);
     }
@@ -209,10 +245,16 @@ fn read_snapshot(txn: &ReadTransaction, encryption: &Encryption) -> Result<Snaps
         )?);
     }
     if data.len() as u64 != header.bytes {
-        return Err(TableError::SnapshotLength { found: data.len() as u64, wanted: header.bytes });
+        return Err(TableError::SnapshotLength {
+            found: data.len() as u64,
+            wanted: header.bytes,
+        });
     }
     let metadata = SnapshotMetadata::parse_from_bytes(&header.metadata).map_err(proto("snapshot"))?;
-    let mut snapshot = Snapshot { data: Bytes::from(data), ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        data: Bytes::from(data),
+        ..Snapshot::default()
+    };
     snapshot.set_metadata(metadata);
     Ok(snapshot)
 }
@@ -310,11 +352,17 @@ fn reencrypt_numbered(
 }
 
 fn meta_row_id(key: &'static str) -> RowId<'static> {
-    RowId { table: "meta", key: RowKey::Name(key) }
+    RowId {
+        table: "meta",
+        key: RowKey::Name(key),
+    }
 }
 
 fn numbered_row_id(table: &'static str, number: u64) -> RowId<'static> {
-    RowId { table, key: RowKey::Number(number) }
+    RowId {
+        table,
+        key: RowKey::Number(number),
+    }
 }
 
 fn put<T: Encode<()>>(
@@ -324,7 +372,8 @@ fn put<T: Encode<()>>(
     value: &T,
 ) -> Result<(), TableError> {
     let bytes = mesh_encoding::encode(value);
-    txn.open_table(META)?.insert(key, row::encode(encryption, meta_row_id(key), &bytes)?.as_slice())?;
+    txn.open_table(META)?
+        .insert(key, row::encode(encryption, meta_row_id(key), &bytes)?.as_slice())?;
     Ok(())
 }
 
@@ -333,7 +382,10 @@ fn get<T: for<'b> Decode<'b, ()>>(
     encryption: &Encryption,
     key: &'static str,
 ) -> Result<T, TableError> {
-    let row = txn.open_table(META)?.get(key)?.ok_or(TableError::Missing { what: key })?;
+    let row = txn
+        .open_table(META)?
+        .get(key)?
+        .ok_or(TableError::Missing { what: key })?;
     mesh_encoding::decode(&row::decode(encryption, meta_row_id(key), row.value())?)
         .map_err(|source| TableError::Decode { what: key, source })
 }

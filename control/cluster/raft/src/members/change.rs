@@ -66,9 +66,15 @@ impl MemberChange {
             }
             (Self::AddLearner { .. } | Self::UpdateAddress { .. }, _) => ConfChangeType::AddLearnerNode,
         };
-        let mut single = ConfChangeSingle { node_id: self.id(), ..ConfChangeSingle::default() };
+        let mut single = ConfChangeSingle {
+            node_id: self.id(),
+            ..ConfChangeSingle::default()
+        };
         single.set_change_type(kind);
-        let mut change = ConfChangeV2 { context: context.into(), ..ConfChangeV2::default() };
+        let mut change = ConfChangeV2 {
+            context: context.into(),
+            ..ConfChangeV2::default()
+        };
         change.set_transition(ConfChangeTransition::Implicit);
         change.mut_changes().push(single);
         change
@@ -108,7 +114,10 @@ impl MemberChange {
         };
         let active = voters.iter().filter(|id| is_active(**id)).count();
         if changes && active * 2 <= voters.len() {
-            return Err(ChangeRejected::NoQuorum { voters: voters.len(), active });
+            return Err(ChangeRejected::NoQuorum {
+                voters: voters.len(),
+                active,
+            });
         }
         Ok(())
     }

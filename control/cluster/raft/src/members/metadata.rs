@@ -29,7 +29,10 @@ struct StoredContext {
 
 impl ChangeContext {
     pub fn encode(self) -> Vec<u8> {
-        mesh_encoding::encode(&StoredContext { id: self.id.0.to_le_bytes(), change: self.change })
+        mesh_encoding::encode(&StoredContext {
+            id: self.id.0.to_le_bytes(),
+            change: self.change,
+        })
     }
 
     /// Decodes a context. Returns `None` for an empty context, as found in the entry that leaves a joint configuration.
@@ -38,7 +41,10 @@ impl ChangeContext {
             return Ok(None);
         }
         let StoredContext { id, change } = mesh_encoding::decode(context)?;
-        Ok(Some(Self { id: ProposalId(u128::from_le_bytes(id)), change }))
+        Ok(Some(Self {
+            id: ProposalId(u128::from_le_bytes(id)),
+            change,
+        }))
     }
 }
 
@@ -54,7 +60,10 @@ mod tests {
     #[test]
     fn membership_change_round_trips_and_invalid_encoding_is_rejected() {
         let addr = "192.0.2.1:2377".parse().expect("address should parse");
-        let context = ChangeContext { id: ProposalId(7), change: MemberChange::AddLearner { id: 2, addr } };
+        let context = ChangeContext {
+            id: ProposalId(7),
+            change: MemberChange::AddLearner { id: 2, addr },
+        };
         let bytes = context.encode();
         assert_eq!(ChangeContext::decode(&bytes), Ok(Some(context)));
         assert_eq!(ChangeContext::decode(&[]), Ok(None));

@@ -25,7 +25,9 @@ impl RaftNode {
     /// Filters an incoming Raft message during the first election after startup. If the message grants a pre-vote,
     /// stores it for later delivery and returns `None`. Returns every other message unchanged.
     pub(super) fn defer_pre_vote(&mut self, message: Message) -> Option<Message> {
-        let Some(election) = &mut self.first_election else { return Some(message) };
+        let Some(election) = &mut self.first_election else {
+            return Some(message);
+        };
         if message.get_msg_type() != MessageType::MsgRequestPreVoteResponse {
             return Some(message);
         }
@@ -44,11 +46,17 @@ impl RaftNode {
             return;
         }
         let (own, voters) = (self.id(), self.conf_state().voters);
-        let Some(election) = &mut self.first_election else { return };
+        let Some(election) = &mut self.first_election else {
+            return;
+        };
         // The election timeout would start a new election round. Stop waiting for the remaining voters one tick before
         // that happens.
         let is_late = election.age + 1 >= self.parameters.election_ticks;
-        if is_late || voters.iter().all(|id| *id == own || election.responded.contains(id)) {
+        if is_late
+            || voters
+                .iter()
+                .all(|id| *id == own || election.responded.contains(id))
+        {
             for vote in std::mem::take(election).granted {
                 // Count the deferred vote only if this node may still become the leader. In the meantime, another voter
                 // may have reported committed entries that this node lacks.
@@ -65,7 +73,9 @@ impl RaftNode {
     /// waited for pre-vote responses. Once a leader is known, pre-votes are no longer deferred.
     pub(super) fn tick_first_election(&mut self) {
         let (role, knows_leader) = (self.raw.raft.state, self.raw.raft.leader_id != raft::INVALID_ID);
-        let Some(election) = &mut self.first_election else { return };
+        let Some(election) = &mut self.first_election else {
+            return;
+        };
         if knows_leader {
             self.first_election = None;
         } else if role != StateRole::PreCandidate {

@@ -19,8 +19,10 @@ impl RaftNode {
     pub(super) fn admit_by_commit_index(&mut self, message: &Message) -> bool {
         let kind = message.get_msg_type();
         let is_request = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
-        let is_response =
-            matches!(kind, MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse);
+        let is_response = matches!(
+            kind,
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse
+        );
         if !is_request && !is_response {
             return true;
         }
@@ -44,25 +46,38 @@ impl RaftNode {
     /// Fails if a message from the leader conflicts with a locally committed entry. The `raft` crate assumes that
     /// committed entries always match. Without this check, this node's store would silently diverge from the leader's.
     pub(super) fn check_history(&self, message: &Message) -> Result<(), StepError> {
-        let is_log = matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot);
+        let is_log = matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppend | MessageType::MsgSnapshot
+        );
         if !is_log || message.term < self.raw.raft.term {
             return Ok(());
         }
         let log = &self.raw.raft.raft_log;
         let snapshot = message.get_snapshot().get_metadata();
         let positions = [(message.index, message.log_term), (snapshot.index, snapshot.term)];
-        let mut positions =
-            positions.into_iter().chain(message.entries.iter().map(|entry| (entry.index, entry.term)));
+        let mut positions = positions
+            .into_iter()
+            .chain(message.entries.iter().map(|entry| (entry.index, entry.term)));
         let oldest = log.first_index() - 1;
         let differs = |(index, term): &(u64, u64)| {
-            let Ok(own) = log.term((*index).max(oldest)) else { return false };
+            let Ok(own) = log.term((*index).max(oldest)) else {
+                return false;
+            };
             // Check whether the leader's log entry at `index` conflicts with an entry that this node has committed. Two
             // entries at the same index conflict if their Raft terms differ.
             //
             // If log compaction has already removed the local entry, its term is unknown. That term cannot be higher
             // than the term of the last compacted entry, so only a higher term counts as a conflict.
-            *index <= log.committed && if *index < oldest { *term > own } else { *term != own }
+            *index <= log.committed
+                && if *index < oldest {
+                    *term > own
+                } else {
+                    *term != own
+                }
         };
-        positions.find(differs).map_or(Ok(()), |(index, _)| Err(StepError::DivergentLog { index }))
+        positions
+            .find(differs)
+            .map_or(Ok(()), |(index, _)| Err(StepError::DivergentLog { index }))
     }
 }

@@ -63,7 +63,9 @@ impl RaftNode {
     /// that has replicated the most log entries.
     pub fn transfer_target(&self) -> Option<u64> {
         let voters = self.conf_state().voters;
-        let others = voters.into_iter().filter(|id| *id != self.id() && self.is_active(*id));
+        let others = voters
+            .into_iter()
+            .filter(|id| *id != self.id() && self.is_active(*id));
         let progress = self.raw.raft.prs();
         others.max_by_key(|id| progress.get(*id).map_or(0, |progress| progress.matched))
     }
@@ -72,8 +74,15 @@ impl RaftNode {
     /// `None` if this node is not the leader or no other voter is active. Used when the leader cannot write to its
     /// disk. Does not change local state.
     pub fn resignation(&self) -> Option<Message> {
-        let to = self.transfer_target().filter(|_| self.raw.raft.state == StateRole::Leader)?;
-        let mut message = Message { from: self.id(), to, term: self.raw.raft.term, ..Message::default() };
+        let to = self
+            .transfer_target()
+            .filter(|_| self.raw.raft.state == StateRole::Leader)?;
+        let mut message = Message {
+            from: self.id(),
+            to,
+            term: self.raw.raft.term,
+            ..Message::default()
+        };
         message.set_msg_type(MessageType::MsgTimeoutNow);
         Some(message)
     }

@@ -20,7 +20,11 @@ impl RaftNode {
         let mut ready = self.raw.ready();
         let messages = ready.take_messages();
         self.track_snapshots(&messages);
-        Some(PendingReady { messages, write: self.write(&ready), ready })
+        Some(PendingReady {
+            messages,
+            write: self.write(&ready),
+            ready,
+        })
     }
 
     /// Returns the state in `ready` that must be persisted, if any. Nothing is written if only the commit index has
@@ -30,7 +34,9 @@ impl RaftNode {
             return None;
         }
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
-        let compact = snapshot.as_ref().map(|snapshot| Compact::All(position_of(snapshot)));
+        let compact = snapshot
+            .as_ref()
+            .map(|snapshot| Compact::All(position_of(snapshot)));
         Some(WriteBatch {
             snapshot,
             compact,
@@ -40,7 +46,10 @@ impl RaftNode {
     }
 
     fn hard_state_after(&self, ready: &Ready) -> HardState {
-        let mut state = ready.hs().cloned().unwrap_or_else(|| self.raw.store().hard_state().clone());
+        let mut state = ready
+            .hs()
+            .cloned()
+            .unwrap_or_else(|| self.raw.store().hard_state().clone());
         state.commit = state.commit.max(ready.snapshot().get_metadata().index);
         state
     }
@@ -78,12 +87,18 @@ impl RaftNode {
         self.step_down_when_removed();
         self.set_election_timeout();
         self.track_snapshots(&messages);
-        Ok(Advanced { messages, reads: read_states })
+        Ok(Advanced {
+            messages,
+            reads: read_states,
+        })
     }
 
     fn apply<M: StateMachine>(&mut self, entries: Vec<Entry>, machine: &mut M) -> Result<(), M::Error> {
         for entry in entries {
-            let at = LogPosition { index: entry.index, term: entry.term };
+            let at = LogPosition {
+                index: entry.index,
+                term: entry.term,
+            };
             match entry.get_entry_type() {
                 EntryType::EntryNormal => machine.apply(at, entry.get_data())?,
                 EntryType::EntryConfChange => {
@@ -118,6 +133,8 @@ impl RaftNode {
 }
 
 fn parse<T: protobuf::Message>(entry: &Entry) -> Result<T, RaftNodeError> {
-    T::parse_from_bytes(entry.get_data())
-        .map_err(|source| RaftNodeError::Change { index: entry.index, source })
+    T::parse_from_bytes(entry.get_data()).map_err(|source| RaftNodeError::Change {
+        index: entry.index,
+        source,
+    })
 }

@@ -70,7 +70,10 @@ impl RaftConfig {
             voters: vec![node],
             addrs: BTreeMap::new(),
             tick: Duration::from_millis(50),
-            replica: ReplicaConfig { seed, ..ReplicaConfig::default() },
+            replica: ReplicaConfig {
+                seed,
+                ..ReplicaConfig::default()
+            },
             propose_deadline: Duration::from_secs(10),
             read_deadline: Duration::from_secs(5),
             transport: Arc::new(NoPeers),
@@ -91,6 +94,9 @@ pub struct MemberChangeOptions {
 
 impl Default for MemberChangeOptions {
     fn default() -> Self {
-        Self { deadline: Duration::from_secs(20), force: false }
+        Self {
+            deadline: Duration::from_secs(20),
+            force: false,
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use mesh_core::spec::RaftTicks;
+use mesh_model::spec::RaftTicks;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
 
@@ -157,8 +157,14 @@ impl<D: Disk> EventLoop<D> {
             stale_log_alarm: None,
             led_term: 0,
         };
-        event_loop.publisher.state.store.store(Arc::new(event_loop.driver.replica().store().clone()));
-        event_loop.driver.flush_log(&mut event_loop.disk, &mut event_loop.publisher)?;
+        event_loop
+            .publisher
+            .state
+            .store
+            .store(Arc::new(event_loop.driver.replica().store().clone()));
+        event_loop
+            .driver
+            .flush_log(&mut event_loop.disk, &mut event_loop.publisher)?;
         event_loop.publish_status();
         Ok(event_loop)
     }
@@ -178,7 +184,12 @@ impl<D: Disk> EventLoop<D> {
         tracing::info!(%alarm, "Raft thread stopped");
         // Close the state file before setting the status to `Stopped`. Code that watches the status may reopen the file
         // immediately.
-        let Self { publisher, driver, disk, .. } = self;
+        let Self {
+            publisher,
+            driver,
+            disk,
+            ..
+        } = self;
         drop((driver, disk));
         publisher.state.status.send_modify(|state| {
             state.role = RaftRole::Stopped;
@@ -237,7 +248,10 @@ impl<D: Disk> EventLoop<D> {
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return LoopControl::Stop,
         };
-        for command in first.into_iter().chain(commands.try_iter().take(MAX_BATCH_COMMANDS)) {
+        for command in first
+            .into_iter()
+            .chain(commands.try_iter().take(MAX_BATCH_COMMANDS))
+        {
             if let LoopControl::Stop = self.handle(command) {
                 return LoopControl::Stop;
             }
@@ -254,12 +268,20 @@ impl<D: Disk> EventLoop<D> {
             },
             Command::LogState { reply } => {
                 let node = self.driver.replica().node();
-                let _ = reply.send(LogState { last: node.last_index(), acknowledged: node.acknowledged() });
+                let _ = reply.send(LogState {
+                    last: node.last_index(),
+                    acknowledged: node.acknowledged(),
+                });
             }
             Command::Message(message) => self.step(Input::Message(message)),
             Command::Unreachable(peer) => self.step(Input::Unreachable(peer)),
             Command::SnapshotSent { to, arrived } => self.step(Input::SnapshotSent { to, arrived }),
-            Command::Change { id, change, options, reply } => match &self.alarm {
+            Command::Change {
+                id,
+                change,
+                options,
+                reply,
+            } => match &self.alarm {
                 Some(alarm) => drop(reply.send(Err(MemberChangeError::Alarm(alarm.clone())))),
                 None => self.changes.push(id, change, options, reply),
             },
@@ -281,7 +303,9 @@ impl<D: Disk> EventLoop<D> {
                     return;
                 }
                 Err(StepError::Busy) => ProposeError::Busy,
-                Err(_) => ProposeError::NotLeader { leader: self.other_leader() },
+                Err(_) => ProposeError::NotLeader {
+                    leader: self.other_leader(),
+                },
             },
         };
         let _ = reply.send(Err(error));
@@ -294,14 +318,18 @@ impl<D: Disk> EventLoop<D> {
 
     fn begin_change(&mut self) {
         if self.alarm.is_none() {
-            self.publisher.member_changes.extend(self.changes.begin(self.driver.replica_mut()));
+            self.publisher
+                .member_changes
+                .extend(self.changes.begin(self.driver.replica_mut()));
         }
     }
 
     fn transfer(&mut self, to: Option<u64>) -> Result<u64, TransferError> {
         let replica = self.driver.replica();
         if !replica.is_leader() {
-            return Err(TransferError::NotLeader { leader: self.other_leader() });
+            return Err(TransferError::NotLeader {
+                leader: self.other_leader(),
+            });
         }
         let target = match to {
             None => replica.node().transfer_target(),
@@ -334,7 +362,8 @@ impl<D: Disk> EventLoop<D> {
 
     fn has_handed_over(&self) -> bool {
         let leads = self.driver.replica().status().role == raft::StateRole::Leader;
-        self.closing.is_some_and(|until| !leads || self.alarm.is_some() || Instant::now() >= until)
+        self.closing
+            .is_some_and(|until| !leads || self.alarm.is_some() || Instant::now() >= until)
     }
 
     fn step(&mut self, input: Input) {
@@ -385,7 +414,9 @@ impl<D: Disk> EventLoop<D> {
         }
         self.confirm_in = CONFIRM_LEADERSHIP_TICKS * self.raft_ticks().heartbeat;
         let lifetime = self.confirmation_lifetime();
-        self.publisher.confirming.retain(|_, sent_at| sent_at.elapsed() < lifetime);
+        self.publisher
+            .confirming
+            .retain(|_, sent_at| sent_at.elapsed() < lifetime);
         if let Ok(id) = self.driver.replica_mut().read() {
             self.publisher.confirming.insert(id, Instant::now());
         }
@@ -430,8 +461,15 @@ impl<D: Disk> EventLoop<D> {
             raft::StateRole::Follower => RaftRole::Follower,
             _ => RaftRole::Candidate,
         };
-        let leader = status.leader.filter(|leader| *leader != replica.id() || role == RaftRole::Leader);
-        let mut now = RaftStatus { role, term: status.term, leader, alarm: None };
+        let leader = status
+            .leader
+            .filter(|leader| *leader != replica.id() || role == RaftRole::Leader);
+        let mut now = RaftStatus {
+            role,
+            term: status.term,
+            leader,
+            alarm: None,
+        };
         match &self.alarm {
             Some(alarm) => apply_alarm(&mut now, alarm.clone(), only_voter, watchdog.leader_hint()),
             None => watchdog.set_leader_hint(None),

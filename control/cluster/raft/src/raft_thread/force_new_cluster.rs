@@ -25,12 +25,25 @@ impl Raft {
             let snapshot = write.snapshot.unwrap_or(saved.snapshot);
             let hard_state = write.hard_state.unwrap_or(saved.hard_state);
             let meta = snapshot.get_metadata();
-            let compacted = LogPosition { index: meta.index, term: meta.term };
-            Ok((disk, PersistentState { hard_state, compacted, entries: Vec::new(), snapshot, ..saved }))
+            let compacted = LogPosition {
+                index: meta.index,
+                term: meta.term,
+            };
+            Ok((
+                disk,
+                PersistentState {
+                    hard_state,
+                    compacted,
+                    entries: Vec::new(),
+                    snapshot,
+                    ..saved
+                },
+            ))
         })
         .await?;
-        let missing =
-            |_| OpenError::Thread { reason: "the Raft thread did not report the recovered state".to_owned() };
+        let missing = |_| OpenError::Thread {
+            reason: "the Raft thread did not report the recovered state".to_owned(),
+        };
         Ok((raft, reported.await.map_err(missing)?))
     }
 
@@ -40,7 +53,9 @@ impl Raft {
             let (_, saved) = open_rolled_back(&config)?;
             Ok(force_new_cluster(&saved)?.1)
         };
-        let ended = |error: tokio::task::JoinError| OpenError::Thread { reason: error.to_string() };
+        let ended = |error: tokio::task::JoinError| OpenError::Thread {
+            reason: error.to_string(),
+        };
         tokio::task::spawn_blocking(preview).await.map_err(ended)?
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use mesh_core::command::RESTORE_INDEX_GAP;
 use mesh_core::store::{Store, Transaction};
 use mesh_process::essential;
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use raft::eraftpb::Message;
 use tokio::sync::{broadcast, oneshot, watch};
@@ -35,7 +36,9 @@ const COMMAND_QUEUE_CAPACITY: usize = 8_192;
 const COMMIT_CHANNEL_CAPACITY: usize = 4_096;
 
 /// Bucket bounds of the [`Raft::commit_latency`] histogram, in seconds.
-const LATENCY_BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
+const LATENCY_BUCKETS: [f64; 12] = [
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
+];
 
 /// A handle to a manager's Raft instance, which replicates the store and tracks the membership.
 ///
@@ -126,8 +129,13 @@ impl Raft {
     ) -> Result<Self, OpenError> {
         Self::start(config, move |config| {
             store.apply(index, &first)?;
-            let saved =
-                first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store, index);
+            let saved = first_member_state(
+                config.raft_id,
+                &config.voters,
+                config.addrs.clone(),
+                &store,
+                index,
+            );
             let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })
@@ -187,17 +195,30 @@ impl Raft {
         };
         let (opened, is_open) = oneshot::channel();
         let watchdog = Arc::clone(&shared.watchdog);
-        let (settings, two_elections) =
-            (Arc::clone(&store), config.tick.saturating_mul(election.saturating_mul(2)));
+        let settings = Arc::clone(&store);
+        let two_elections = config.tick.saturating_mul(election.saturating_mul(2));
         let watching = watch_thread(
             Arc::clone(&watchdog),
             status.clone(),
             shared.state.members.clone(),
             config.raft_id,
-            move || settings.load().raft_ticks().scale(two_elections).saturating_sub(STALL_GRACE_PERIOD),
+            move || {
+                settings
+                    .load()
+                    .raft_ticks()
+                    .scale(two_elections)
+                    .saturating_sub(STALL_GRACE_PERIOD)
+            },
         );
-        let senders =
-            StateSenders { store, commits, watchers, status, members, active_peers, activity_is_known };
+        let senders = StateSenders {
+            store,
+            commits,
+            watchers,
+            status,
+            members,
+            active_peers,
+            activity_is_known,
+        };
         let body = move || {
             let _guard = essential::Guard("Raft");
             run(&config, &receiver, (senders, watchdog), open, opened);
@@ -205,14 +226,20 @@ impl Raft {
         let thread = std::thread::Builder::new()
             .name("raft".to_owned())
             .spawn(body)
-            .map_err(|error| OpenError::Thread { reason: error.to_string() })?;
-        *shared.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
+            .map_err(|error| OpenError::Thread {
+                reason: error.to_string(),
+            })?;
+        *shared.thread.lock() = Some(thread);
         let ended = |_| {
-            Err(OpenError::Thread { reason: "the thread exited while opening the state file".to_owned() })
+            Err(OpenError::Thread {
+                reason: "the thread exited while opening the state file".to_owned(),
+            })
         };
         is_open.await.unwrap_or_else(ended)?;
         essential::spawn("Raft watchdog", watching);
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self {
+            shared: Arc::new(shared),
+        })
     }
 
     /// Proposes a transaction and waits until it is durable on a quorum and applied locally.
@@ -227,10 +254,13 @@ impl Raft {
         let entry = proposal::encode(id, &transaction, self.shared.store.load().cluster_version())?;
         let (reply, outcome) = oneshot::channel();
         let command = Command::Propose { id, entry, reply };
-        self.shared.commands.try_send(command).map_err(|error| match error {
-            TrySendError::Full(_) => ProposeError::Busy,
-            TrySendError::Disconnected(_) => ProposeError::ReadOnly(self.stopped()),
-        })?;
+        self.shared
+            .commands
+            .try_send(command)
+            .map_err(|error| match error {
+                TrySendError::Full(_) => ProposeError::Busy,
+                TrySendError::Disconnected(_) => ProposeError::ReadOnly(self.stopped()),
+            })?;
         let outcome = tokio::select! {
             outcome = tokio::time::timeout(deadline, outcome) => outcome,
             alarm = self.wait_for_stall() => return Err(ProposeError::Interrupted { reason: alarm.to_string() }),
@@ -242,7 +272,9 @@ impl Raft {
                 }
                 outcome
             }
-            Ok(Err(_)) => Err(ProposeError::Interrupted { reason: self.stopped().to_string() }),
+            Ok(Err(_)) => Err(ProposeError::Interrupted {
+                reason: self.stopped().to_string(),
+            }),
             Err(_) => Err(ProposeError::Timeout { after: deadline }),
         }
     }
@@ -259,10 +291,15 @@ impl Raft {
     /// Queues a command that expects a reply. Fails if the Raft thread has stopped or stalled, or if the queue is full.
     pub(super) fn send_request(&self, command: Command) -> Result<(), Alarm> {
         self.check_responsive()?;
-        self.shared.commands.try_send(command).map_err(|error| match error {
-            TrySendError::Full(_) => Alarm::Stopped { reason: "the command queue is full".to_owned() },
-            TrySendError::Disconnected(_) => self.stopped(),
-        })
+        self.shared
+            .commands
+            .try_send(command)
+            .map_err(|error| match error {
+                TrySendError::Full(_) => Alarm::Stopped {
+                    reason: "the command queue is full".to_owned(),
+                },
+                TrySendError::Disconnected(_) => self.stopped(),
+            })
     }
 
     /// Performs a linearizable read. The returned store includes every write that was acknowledged before this call.
@@ -273,16 +310,28 @@ impl Raft {
         // If this manager is the only voter, its store already includes every acknowledged write. The read then needs
         // neither a quorum nor the disk.
         let stopped = self.shared.status.borrow().role == RaftRole::Stopped;
-        if !stopped && self.shared.state.members.borrow().is_only_voter(self.shared.raft_id) {
+        if !stopped
+            && self
+                .shared
+                .state
+                .members
+                .borrow()
+                .is_only_voter(self.shared.raft_id)
+        {
             return Ok(self.store());
         }
         self.check_responsive().map_err(ReadError::Alarm)?;
         let after = self.shared.read_deadline;
         let (reply, response) = oneshot::channel();
-        self.shared.commands.try_send(Command::Read { reply }).map_err(|error| match error {
-            TrySendError::Full(_) => ReadError::Timeout { after: Duration::ZERO },
-            TrySendError::Disconnected(_) => ReadError::Alarm(self.stopped()),
-        })?;
+        self.shared
+            .commands
+            .try_send(Command::Read { reply })
+            .map_err(|error| match error {
+                TrySendError::Full(_) => ReadError::Timeout {
+                    after: Duration::ZERO,
+                },
+                TrySendError::Disconnected(_) => ReadError::Alarm(self.stopped()),
+            })?;
         let response = tokio::select! {
             response = tokio::time::timeout(after, response) => response,
             alarm = self.wait_for_stall() => return Err(ReadError::Alarm(alarm)),
@@ -300,7 +349,10 @@ impl Raft {
     /// Fails without changing anything unless `keys` also contains the old key (see [`KeyRing::with_previous`]).
     pub async fn reencrypt(&self, keys: KeyRing) -> Result<(), ReencryptError> {
         let (reply, done) = oneshot::channel();
-        let command = Command::Reencrypt { encryption: Encryption::Encrypted(keys), reply };
+        let command = Command::Reencrypt {
+            encryption: Encryption::Encrypted(keys),
+            reply,
+        };
         self.send_request(command).map_err(ReencryptError::Alarm)?;
         Ok(done.await.map_err(|_| ReencryptError::Alarm(self.stopped()))??)
     }
@@ -371,7 +423,7 @@ impl Raft {
     /// election timeouts trying to transfer leadership.
     pub async fn shutdown(&self) {
         let commands = self.shared.commands.clone();
-        let thread = self.shared.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.shared.thread.lock().take();
         let ended = tokio::task::spawn_blocking(move || {
             // Ignore the error, which only means that the Raft thread has already stopped.
             let _ = commands.send(Command::Shutdown);
@@ -403,7 +455,11 @@ impl Raft {
         let mut status = self.status();
         // Never return if the status channel has closed, because a stall of the Raft thread can then no longer be
         // reported.
-        if status.wait_for(|status| status.alarm == Some(Alarm::Stalled)).await.is_err() {
+        if status
+            .wait_for(|status| status.alarm == Some(Alarm::Stalled))
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
         Alarm::Stalled
@@ -428,7 +484,9 @@ impl Raft {
 
     pub(super) fn stopped(&self) -> Alarm {
         let state = self.shared.status.borrow();
-        state.alarm.clone().unwrap_or_else(|| Alarm::Stopped { reason: "shutdown was requested".to_owned() })
+        state.alarm.clone().unwrap_or_else(|| Alarm::Stopped {
+            reason: "shutdown was requested".to_owned(),
+        })
     }
 }
 
@@ -459,13 +517,19 @@ fn run<D: Disk>(
 
 /// Opens the state file and checks that it belongs to this manager.
 fn open_state(config: &RaftConfig) -> Result<(RedbDisk, PersistentState), OpenError> {
-    check_owner(config, RedbDisk::open_encrypted(&config.path, &config.encryption)?)
+    check_owner(
+        config,
+        RedbDisk::open_encrypted(&config.path, &config.encryption)?,
+    )
 }
 
 /// Opens this manager's state file and rolls it back to the last readable commit. Any corrupt commits after that point
 /// are ignored.
 pub(super) fn open_rolled_back(config: &RaftConfig) -> Result<(RedbDisk, PersistentState), OpenError> {
-    check_owner(config, RedbDisk::open_rolled_back(&config.path, &config.encryption)?)
+    check_owner(
+        config,
+        RedbDisk::open_rolled_back(&config.path, &config.encryption)?,
+    )
 }
 
 fn check_owner(
@@ -474,7 +538,11 @@ fn check_owner(
 ) -> Result<(RedbDisk, PersistentState), OpenError> {
     if saved.raft_id != config.raft_id {
         let (found, wanted) = (saved.raft_id, config.raft_id);
-        return Err(OpenError::WrongRaftId { path: config.path.clone(), found, wanted });
+        return Err(OpenError::WrongRaftId {
+            path: config.path.clone(),
+            found,
+            wanted,
+        });
     }
     Ok((disk, saved))
 }

@@ -39,7 +39,13 @@ impl MemberChangeQueue {
         reply: ChangeReply,
     ) {
         let until = Instant::now() + options.deadline / 10 * RETRY_DEADLINE_TENTHS;
-        self.waiting.push_back(QueuedChange { id, change, force: options.force, until, reply });
+        self.waiting.push_back(QueuedChange {
+            id,
+            change,
+            force: options.force,
+            until,
+            reply,
+        });
     }
 
     /// Proposes the next queued membership change to Raft. If Raft accepts the proposal, returns its ID and reply

@@ -22,7 +22,8 @@ impl Raft {
     /// A leader that is asked to remove itself transfers leadership instead and returns [`MemberChangeError::Rejected`]
     /// with the new leader's ID. Repeat the request on that leader.
     pub async fn change_members(&self, change: MemberChange) -> Result<Members, MemberChangeError> {
-        self.change_members_with(change, MemberChangeOptions::default()).await
+        self.change_members_with(change, MemberChangeOptions::default())
+            .await
     }
 
     /// Applies a membership change like [`Raft::change_members`], using the given timeout and `force` option.
@@ -33,11 +34,18 @@ impl Raft {
     ) -> Result<Members, MemberChangeError> {
         let after = options.deadline;
         let (reply, outcome): (ChangeReply, _) = oneshot::channel();
-        let command = Command::Change { id: self.next_id(), change, options, reply };
+        let command = Command::Change {
+            id: self.next_id(),
+            change,
+            options,
+            reply,
+        };
         self.send_request(command).map_err(MemberChangeError::Alarm)?;
         match tokio::time::timeout(after, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err(MemberChangeError::Interrupted { reason: self.stopped().to_string() }),
+            Ok(Err(_)) => Err(MemberChangeError::Interrupted {
+                reason: self.stopped().to_string(),
+            }),
             Err(_) => Err(MemberChangeError::Timeout { after }),
         }
     }
@@ -71,7 +79,10 @@ impl Raft {
         // that case, use the peers that were last known to be reachable.
         drop(activity_is_known.wait_for(|all| *all).await);
         let active_peers = self.state().active_peers.borrow().clone();
-        active_peers.into_iter().chain(self.status().borrow().leader).collect()
+        active_peers
+            .into_iter()
+            .chain(self.status().borrow().leader)
+            .collect()
     }
 
     /// Transfers leadership to `to` or, if that is `None`, to the most up-to-date active voter. Returns the Raft ID of
@@ -80,7 +91,9 @@ impl Raft {
     /// Fails if this manager is not the leader, no eligible target is active, or every attempt times out.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let attempt_timeout = self.store().raft_ticks().scale(self.state().transfer_timeout);
-        let mut outcome = Err(TransferError::Timeout { after: attempt_timeout * MAX_TRANSFER_ATTEMPTS });
+        let mut outcome = Err(TransferError::Timeout {
+            after: attempt_timeout * MAX_TRANSFER_ATTEMPTS,
+        });
         for attempt in 0..MAX_TRANSFER_ATTEMPTS {
             // Retry after a timeout, because Raft can abort a leadership transfer without reporting an error. This
             // happens, for example, if the intended new leader must first apply a membership change.
@@ -100,7 +113,8 @@ impl Raft {
 
     async fn try_transfer(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let (reply, begun) = oneshot::channel();
-        self.send_request(Command::Transfer { to, reply }).map_err(TransferError::Alarm)?;
+        self.send_request(Command::Transfer { to, reply })
+            .map_err(TransferError::Alarm)?;
         let own = begun.await.map_err(|_| TransferError::Alarm(self.stopped()))??;
         let other = |leader: Option<u64>| leader.filter(|leader| *leader != own);
         let mut role = self.status();

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use mesh_core::spec::RaftTicks;
 use mesh_core::store::Store;
+use mesh_model::spec::RaftTicks;
 use raft::eraftpb::Message;
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -90,10 +90,14 @@ impl Publisher {
     /// `alarm` as the reason.
     pub fn interrupt(&mut self, alarm: &Alarm) {
         for (_, reply) in self.proposals.drain() {
-            let _ = reply.send(Err(ProposeError::Interrupted { reason: alarm.to_string() }));
+            let _ = reply.send(Err(ProposeError::Interrupted {
+                reason: alarm.to_string(),
+            }));
         }
         for (_, reply) in self.member_changes.drain() {
-            let _ = reply.send(Err(MemberChangeError::Interrupted { reason: alarm.to_string() }));
+            let _ = reply.send(Err(MemberChangeError::Interrupted {
+                reason: alarm.to_string(),
+            }));
         }
         let in_flight_reads = self.in_flight_reads.drain().flat_map(|(_, (_, replies))| replies);
         for reply in self.new_reads.drain(..).chain(in_flight_reads) {
@@ -141,7 +145,12 @@ impl EffectSink for Publisher {
                 self.watchdog.confirm(sent_at);
                 continue;
             }
-            for reply in self.in_flight_reads.remove(&id).into_iter().flat_map(|(_, replies)| replies) {
+            for reply in self
+                .in_flight_reads
+                .remove(&id)
+                .into_iter()
+                .flat_map(|(_, replies)| replies)
+            {
                 let _ = reply.send(Ok(replica.store().clone()));
             }
         }

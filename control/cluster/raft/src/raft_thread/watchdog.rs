@@ -33,7 +33,12 @@ pub(super) struct Watchdog {
 impl Watchdog {
     pub fn new() -> Self {
         let zero = || AtomicU64::new(0);
-        Self { started: Instant::now(), iterations: zero(), confirmed: zero(), leader_hint: zero() }
+        Self {
+            started: Instant::now(),
+            iterations: zero(),
+            confirmed: zero(),
+            leader_hint: zero(),
+        }
     }
 
     /// Records that the event loop has completed an iteration.
@@ -79,7 +84,11 @@ pub(super) fn apply_alarm(
 ) {
     published.alarm = Some(alarm);
     if !only_voter {
-        published.role = if leader_hint.is_some() { RaftRole::Follower } else { RaftRole::Candidate };
+        published.role = if leader_hint.is_some() {
+            RaftRole::Follower
+        } else {
+            RaftRole::Candidate
+        };
         published.leader = leader_hint;
     }
 }
@@ -99,7 +108,12 @@ pub(super) async fn watch_thread(
         let only_voter = members.borrow().is_only_voter(id);
         let before = watchdog.iterations.load(Ordering::Relaxed);
         let is_stalled = || watchdog.iterations.load(Ordering::Relaxed) == before;
-        sleep(if only_voter { ONLY_VOTER_STALL_TIMEOUT } else { stall_timeout() }).await;
+        sleep(if only_voter {
+            ONLY_VOTER_STALL_TIMEOUT
+        } else {
+            stall_timeout()
+        })
+        .await;
         if !is_stalled() {
             continue;
         }
@@ -131,7 +145,10 @@ mod tests {
     fn older_quorum_confirmation_does_not_replace_newer_one() {
         let now = Instant::now();
         let ago = |seconds| now.checked_sub(Duration::from_secs(seconds)).unwrap();
-        let watchdog = Watchdog { started: ago(10), ..Watchdog::new() };
+        let watchdog = Watchdog {
+            started: ago(10),
+            ..Watchdog::new()
+        };
         assert!(!watchdog.is_confirmed(Duration::from_secs(5)));
         watchdog.confirm(ago(3));
         watchdog.confirm(ago(7));
@@ -141,7 +158,12 @@ mod tests {
 
     #[test]
     fn stalled_leader_stops_reporting_leadership_unless_it_is_sole_voter() {
-        let leads = RaftStatus { role: RaftRole::Leader, term: 3, leader: Some(1), alarm: None };
+        let leads = RaftStatus {
+            role: RaftRole::Leader,
+            term: 3,
+            leader: Some(1),
+            alarm: None,
+        };
         let after = |only, hint| {
             let mut published = leads.clone();
             apply_alarm(&mut published, Alarm::Stalled, only, hint);

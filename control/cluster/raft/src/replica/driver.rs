@@ -36,7 +36,10 @@ pub struct Driver {
 
 impl Driver {
     pub fn new(replica: Replica) -> Self {
-        Self { replica, pending: None }
+        Self {
+            replica,
+            pending: None,
+        }
     }
 
     pub fn replica(&self) -> &Replica {

@@ -36,13 +36,19 @@ pub struct ForcedCluster {
 pub fn force_new_cluster(saved: &PersistentState) -> Result<(WriteBatch, ForcedCluster), ReplicaError> {
     let (store, members) = decode_snapshot(&saved.snapshot)?;
     let meta = saved.snapshot.get_metadata();
-    let first = LogPosition { index: meta.index, term: meta.term };
+    let first = LogPosition {
+        index: meta.index,
+        term: meta.term,
+    };
     let mut others: BTreeMap<u64, Option<SocketAddr>> =
         members.iter().map(|(id, member)| (id, member.addr)).collect();
     let mut metadata = members.metadata().clone();
     let mut state = State::new(store, members, first);
     for entry in saved.entries.iter().filter(|entry| entry.index > first.index) {
-        let at = LogPosition { index: entry.index, term: entry.term };
+        let at = LogPosition {
+            index: entry.index,
+            term: entry.term,
+        };
         if entry.get_entry_type() == EntryType::EntryNormal {
             state.apply(at, entry.get_data())?;
             continue;
@@ -67,8 +73,10 @@ pub fn force_new_cluster(saved: &PersistentState) -> Result<(WriteBatch, ForcedC
     metadata.removed.extend(others.keys());
     metadata.removed.remove(&saved.raft_id);
     metadata.addrs = own.map(|addr| (saved.raft_id, addr)).into_iter().collect();
-    let mut snapshot =
-        Snapshot { data: encode_snapshot(&metadata, &state.store).into(), ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        data: encode_snapshot(&metadata, &state.store).into(),
+        ..Snapshot::default()
+    };
     let meta = snapshot.mut_metadata();
     (meta.index, meta.term) = (last.index, last.term);
     meta.set_conf_state(ConfState::from((vec![saved.raft_id], Vec::new())));
@@ -77,17 +85,33 @@ pub fn force_new_cluster(saved: &PersistentState) -> Result<(WriteBatch, ForcedC
         snapshot: Some(snapshot),
         compact: Some(Compact::All(last)),
         entries: Vec::new(),
-        hard_state: Some(HardState { term, commit: last.index, ..HardState::default() }),
+        hard_state: Some(HardState {
+            term,
+            commit: last.index,
+            ..HardState::default()
+        }),
     };
-    let uncertain = last.index.saturating_sub(saved.hard_state.commit.max(first.index));
-    let forced =
-        ForcedCluster { raft_id: saved.raft_id, dropped: others, uncertain, last, store: state.store };
+    let uncertain = last
+        .index
+        .saturating_sub(saved.hard_state.commit.max(first.index));
+    let forced = ForcedCluster {
+        raft_id: saved.raft_id,
+        dropped: others,
+        uncertain,
+        last,
+        store: state.store,
+    };
     Ok((write, forced))
 }
 
 fn decode_member_change(entry: &Entry) -> Result<Option<MemberChange>, ReplicaError> {
-    let context = context_of(entry).map_err(|source| RaftNodeError::Change { index: entry.index, source })?;
-    let context = ChangeContext::decode(&context)
-        .map_err(|source| ReplicaError::Members { index: entry.index, source })?;
+    let context = context_of(entry).map_err(|source| RaftNodeError::Change {
+        index: entry.index,
+        source,
+    })?;
+    let context = ChangeContext::decode(&context).map_err(|source| ReplicaError::Members {
+        index: entry.index,
+        source,
+    })?;
     Ok(context.map(|context| context.change))
 }

@@ -20,7 +20,10 @@ pub(crate) fn first_member_state(
     store: &Store,
     index: u64,
 ) -> PersistentState {
-    let metadata = MemberMetadata { addrs, ..MemberMetadata::default() };
+    let metadata = MemberMetadata {
+        addrs,
+        ..MemberMetadata::default()
+    };
     initial_state(raft_id, LogPosition { index, term: 1 }, voters, &metadata, store)
 }
 
@@ -28,8 +31,17 @@ pub(crate) fn first_member_state(
 /// them. Its store is empty until the leader sends a snapshot.
 pub fn joiner_state(raft_id: u64, voters: &[u64], addrs: &BTreeMap<u64, SocketAddr>) -> PersistentState {
     let others: Vec<u64> = voters.iter().copied().filter(|id| *id != raft_id).collect();
-    let metadata = MemberMetadata { addrs: addrs.clone(), ..MemberMetadata::default() };
-    initial_state(raft_id, LogPosition::default(), &others, &metadata, &Store::default())
+    let metadata = MemberMetadata {
+        addrs: addrs.clone(),
+        ..MemberMetadata::default()
+    };
+    initial_state(
+        raft_id,
+        LogPosition::default(),
+        &others,
+        &metadata,
+        &Store::default(),
+    )
 }
 
 fn initial_state(
@@ -39,12 +51,25 @@ fn initial_state(
     metadata: &MemberMetadata,
     store: &Store,
 ) -> PersistentState {
-    let mut snapshot = Snapshot { data: encode_snapshot(metadata, store).into(), ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        data: encode_snapshot(metadata, store).into(),
+        ..Snapshot::default()
+    };
     let meta = snapshot.mut_metadata();
     (meta.index, meta.term) = (first.index, first.term);
     meta.set_conf_state(ConfState::from((voters.to_vec(), Vec::new())));
-    let hard_state = HardState { term: first.term, commit: first.index, ..HardState::default() };
-    PersistentState { raft_id, hard_state, compacted: first, entries: Vec::new(), snapshot }
+    let hard_state = HardState {
+        term: first.term,
+        commit: first.index,
+        ..HardState::default()
+    };
+    PersistentState {
+        raft_id,
+        hard_state,
+        compacted: first,
+        entries: Vec::new(),
+        snapshot,
+    }
 }
 
 /// Returns the initial state for a founding member of a Raft group in tests. The group's members have no network

@@ -1,7 +1,7 @@
 //! Deliberate bugs that tests inject into a replica to verify that the simulation detects them.
 
-use mesh_core::object::Meta;
 use mesh_core::store::{Change, Conflict, Delta, Expect, Object, Store, Transaction, UniqueValue, Write};
+use mesh_model::object::Meta;
 
 use super::Replica;
 
@@ -37,20 +37,38 @@ pub(super) fn apply_unchecked(
     transaction: &Transaction,
     conflict: Conflict,
 ) -> Result<Vec<Change>, Conflict> {
-    let [Write::Put { object: Object::Service(service), expect: Expect::New }] =
-        transaction.writes.as_slice()
+    let [
+        Write::Put {
+            object: Object::Service(service),
+            expect: Expect::New,
+        },
+    ] = transaction.writes.as_slice()
     else {
         return Err(conflict);
     };
-    let is_address = matches!(conflict, Conflict::Taken { what: UniqueValue::Address(..), .. });
+    let is_address = matches!(
+        conflict,
+        Conflict::Taken {
+            what: UniqueValue::Address(..),
+            ..
+        }
+    );
     if !is_address || store.service(service.id).is_some() {
         return Err(conflict);
     }
-    let mut service = mesh_core::object::Service::clone(service);
+    let mut service = mesh_model::object::Service::clone(service);
     let at = transaction.at;
-    service.meta =
-        Meta { spec_changed: 0, version: index, created_version: index, created_at: at, updated_at: at };
-    let changes = vec![Change::Service(Delta { old: None, new: Some(std::sync::Arc::new(service)) })];
+    service.meta = Meta {
+        spec_changed: 0,
+        version: index,
+        created_version: index,
+        created_at: at,
+        updated_at: at,
+    };
+    let changes = vec![Change::Service(Delta {
+        old: None,
+        new: Some(std::sync::Arc::new(service)),
+    })];
     store.replay(index, &changes);
     Ok(changes)
 }

@@ -40,7 +40,11 @@ impl Replica {
         if !force {
             let counted = change.check_quorum(&self.state.members, |peer| self.node.is_active(peer));
             counted.map_err(|no_quorum| {
-                if self.node.activity_is_known() { no_quorum } else { ChangeRejected::LeaderTooNew }
+                if self.node.activity_is_known() {
+                    no_quorum
+                } else {
+                    ChangeRejected::LeaderTooNew
+                }
             })?;
         }
         let kind = self.state.members.get(change.id()).map(|member| member.kind);
@@ -48,7 +52,11 @@ impl Replica {
         match self.node.step(Input::Change(change.to_raft(kind, context))) {
             Ok(Some(at)) => {
                 self.state.end_change(ChangeOutcome::Overwritten);
-                self.state.change = Some(PendingChange { at, id, entered_joint: false });
+                self.state.change = Some(PendingChange {
+                    at,
+                    id,
+                    entered_joint: false,
+                });
                 Ok(())
             }
             Err(StepError::NotLeader) => Err(ChangeRejected::NotLeader { leader: None }),
@@ -76,9 +84,12 @@ impl State {
         conf: &ConfState,
         context: &[u8],
     ) -> Result<(), ReplicaError> {
-        let context = ChangeContext::decode(context)
-            .map_err(|source| ReplicaError::Members { index: at.index, source })?;
-        self.members.apply(conf, context.as_ref().map(|context| &context.change));
+        let context = ChangeContext::decode(context).map_err(|source| ReplicaError::Members {
+            index: at.index,
+            source,
+        })?;
+        self.members
+            .apply(conf, context.as_ref().map(|context| &context.change));
         self.resolve_change(at, context.map(|context| context.id));
         if !self.members.is_joint() && self.change.is_some_and(|change| change.entered_joint) {
             self.end_change(ChangeOutcome::Applied);
@@ -90,7 +101,9 @@ impl State {
     /// that entry. If the ID matches, the change is recorded as committed. Otherwise another proposal has overwritten
     /// the change. Does nothing if the change was proposed at a different log index.
     pub(super) fn resolve_change(&mut self, at: LogPosition, found: Option<ProposalId>) {
-        let Some(change) = self.change.as_mut().filter(|change| change.at.index == at.index) else { return };
+        let Some(change) = self.change.as_mut().filter(|change| change.at.index == at.index) else {
+            return;
+        };
         if found == Some(change.id) {
             change.entered_joint = true;
         } else {
@@ -112,6 +125,8 @@ impl State {
     }
 
     fn end_change(&mut self, outcome: ChangeOutcome) {
-        self.effects.changes.extend(self.change.take().map(|change| (change.id, outcome)));
+        self.effects
+            .changes
+            .extend(self.change.take().map(|change| (change.id, outcome)));
     }
 }

@@ -4,7 +4,7 @@
 //! replica passes only a fraction of its ticks to the node. This also slows down heartbeats, so the replica requests
 //! additional heartbeats if necessary.
 
-use mesh_core::spec::RaftTicks;
+use mesh_model::spec::RaftTicks;
 
 use super::Replica;
 use crate::raft_node::{Input, StepError};

@@ -6,15 +6,16 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use mesh_core::command::{create_network, create_service, init_cluster};
-use mesh_core::id::Entropy;
-use mesh_core::secret::SecretString;
 use mesh_core::store::{Store, Transaction};
 use mesh_core::testing::{init_request, network_spec, service_spec};
-use mesh_core::time::Timestamp;
+use mesh_model::id::Entropy;
+use mesh_model::secret::SecretString;
+use mesh_model::time::Timestamp;
+use parking_lot::Mutex;
 use redb::StorageBackend;
 
 use crate::disk::{
@@ -38,10 +39,18 @@ const PAGE: u64 = 4096;
 const SERVICES: u64 = 4_500;
 
 /// Cluster secrets that must not appear in plaintext in the state file.
-const TOKENS: [&str; 4] = ["SWMTKN-1-worker-token", "SWMTKN-1-manager-token", "SWMKEY-1-key", "PRIVATE KEY"];
+const TOKENS: [&str; 4] = [
+    "SWMTKN-1-worker-token",
+    "SWMTKN-1-manager-token",
+    "SWMKEY-1-key",
+    "PRIVATE KEY",
+];
 
 fn encryption() -> Encryption {
-    Encryption::Encrypted(KeyRing::new(DataKey { id: 7, bytes: [0x42; 32] }))
+    Encryption::Encrypted(KeyRing::new(DataKey {
+        id: 7,
+        bytes: [0x42; 32],
+    }))
 }
 
 struct SeededEntropy(u64);
@@ -71,10 +80,14 @@ fn user_transaction(store: &Store, number: u64) -> Transaction {
     let mut entropy = SeededEntropy(number << 20);
     if number.is_multiple_of(50) {
         let spec = network_spec(&format!("network-of-users-{number}"));
-        return create_network(store, spec, now, &mut entropy).expect("allocation should succeed").1;
+        return create_network(store, spec, now, &mut entropy)
+            .expect("allocation should succeed")
+            .1;
     }
     let spec = service_spec(&format!("service-of-users-{number}"), 3);
-    create_service(store, spec, now, &mut entropy).expect("allocation should succeed").1
+    create_service(store, spec, now, &mut entropy)
+        .expect("allocation should succeed")
+        .1
 }
 
 /// Two copies of a populated Raft state file, and the state that both contain. One copy was taken while the file was
@@ -87,7 +100,9 @@ struct PopulatedFile {
 
 fn populate() -> PopulatedFile {
     let mut store = Store::default();
-    store.apply(1, &init_transaction()).expect("transaction should apply to an empty store");
+    store
+        .apply(1, &init_transaction())
+        .expect("transaction should apply to an empty store");
     let first = bootstrap_state(1, &[1], &store);
     let backend: Backend = Arc::new(redb::backends::InMemoryBackend::new());
     let mut disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend))
@@ -95,7 +110,9 @@ fn populate() -> PopulatedFile {
     let mut driver =
         Driver::new(Replica::new(first, ReplicaConfig::default()).expect("disk should be healthy"));
     let mut seen = Seen::default();
-    driver.flush(&mut disk, &mut seen).expect("disk should be healthy");
+    driver
+        .flush(&mut disk, &mut seen)
+        .expect("disk should be healthy");
     for number in 1..=SERVICES {
         let id = ProposalId(number.into());
         let entry = proposal::encode(
@@ -104,8 +121,13 @@ fn populate() -> PopulatedFile {
             store.cluster_version(),
         )
         .expect("encoding should succeed");
-        driver.replica_mut().propose(id, entry).expect("the only voter should be the leader");
-        driver.flush(&mut disk, &mut seen).expect("disk should be healthy");
+        driver
+            .replica_mut()
+            .propose(id, entry)
+            .expect("the only voter should be the leader");
+        driver
+            .flush(&mut disk, &mut seen)
+            .expect("disk should be healthy");
     }
     assert_eq!(seen.applied.len() as u64, SERVICES);
     let killed = bytes(&backend);
@@ -113,7 +135,11 @@ fn populate() -> PopulatedFile {
     let closed = bytes(&backend);
     let saved = open(Arc::new(Image::new(&Arc::from(killed.clone()), None))).expect("file should open");
     assert!(saved.entries.len() >= 2_500 && saved.snapshot.get_metadata().index > 3_000);
-    PopulatedFile { killed, closed, saved }
+    PopulatedFile {
+        killed,
+        closed,
+        saved,
+    }
 }
 
 fn bytes(backend: &Backend) -> Vec<u8> {
@@ -144,7 +170,11 @@ struct Image {
 
 impl Image {
     fn new(bytes: &Arc<[u8]>, flipped: Option<u64>) -> Self {
-        Self { bytes: Arc::clone(bytes), flipped, read: Mutex::default() }
+        Self {
+            bytes: Arc::clone(bytes),
+            flipped,
+            read: Mutex::default(),
+        }
     }
 }
 
@@ -162,9 +192,12 @@ impl StorageBackend for Shared {
         out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         if self.0.flipped.is_none() {
             let last = (offset + out.len() as u64).saturating_sub(1) / PAGE;
-            self.0.read.lock().expect("lock should not be poisoned").extend(offset / PAGE..=last);
+            self.0.read.lock().extend(offset / PAGE..=last);
         }
-        let within = self.0.flipped.and_then(|bit| Some((bit, (bit / 8).checked_sub(offset)?)));
+        let within = self
+            .0
+            .flipped
+            .and_then(|bit| Some((bit, (bit / 8).checked_sub(offset)?)));
         if let Some((bit, at)) = within.filter(|(_, at)| *at < out.len() as u64) {
             out[usize::try_from(at).expect("value should fit the integer type")] ^= 1 << (bit % 8);
         }
@@ -220,8 +253,11 @@ fn bits(count: u64, live: &[u64], length: u64) -> impl Iterator<Item = u64> {
 fn flip(bytes: &Arc<[u8]>, count: u64, saved: &PersistentState) -> Tally {
     let whole = Arc::new(Image::new(bytes, None));
     assert!(open(Arc::clone(&whole)).expect("file should open") == *saved);
-    let live: Vec<u64> = whole.read.lock().expect("lock should not be poisoned").iter().copied().collect();
-    let mut tally = Tally { live_pages: live.len(), ..Tally::default() };
+    let live: Vec<u64> = whole.read.lock().iter().copied().collect();
+    let mut tally = Tally {
+        live_pages: live.len(),
+        ..Tally::default()
+    };
     for bit in bits(count, &live, bytes.len() as u64) {
         tally.flips += 1;
         tally.live += u64::from(live.binary_search(&(bit / 8 / PAGE)).is_ok());
@@ -252,14 +288,25 @@ fn count_panics() {
 #[test]
 fn flipped_bit_in_state_file_is_detected_or_has_no_effect() {
     count_panics();
-    let count = if std::env::var_os("MESH_LONG").is_some() { FLIPS_LONG } else { FLIPS };
-    let flips = std::env::var("FLIPS")
-        .ok()
-        .map_or(count, |text| text.parse().expect("environment variable should be a number"));
+    let count = if std::env::var_os("MESH_LONG").is_some() {
+        FLIPS_LONG
+    } else {
+        FLIPS
+    };
+    let flips = std::env::var("FLIPS").ok().map_or(count, |text| {
+        text.parse().expect("environment variable should be a number")
+    });
     let used = populate();
     let holds = |bytes: &[u8], text: &str| bytes.windows(text.len()).any(|found| found == text.as_bytes());
-    for text in TOKENS.iter().copied().chain(["service-of-users", "network-of-users", "whoami"]) {
-        assert!(holds(used.saved.snapshot.get_data(), text), "{text} should be in the decrypted snapshot");
+    for text in TOKENS
+        .iter()
+        .copied()
+        .chain(["service-of-users", "network-of-users", "whoami"])
+    {
+        assert!(
+            holds(used.saved.snapshot.get_data(), text),
+            "{text} should be in the decrypted snapshot"
+        );
         for file in [&used.killed, &used.closed] {
             assert!(!holds(file, text), "{text} appears in plaintext in the file");
         }
@@ -276,8 +323,15 @@ fn flipped_bit_in_state_file_is_detected_or_has_no_effect() {
             let tally = run.join().expect("no bit flip should change the loaded state");
             println!("{name}: {tally:?}");
             assert!(tally.live_pages >= 300, "{tally:?}");
-            assert!(tally.live * 2 >= tally.flips && tally.refused * 3 >= tally.flips, "{tally:?}");
+            assert!(
+                tally.live * 2 >= tally.flips && tally.refused * 3 >= tally.flips,
+                "{tally:?}"
+            );
         }
     });
-    assert_eq!(PANICS.load(Ordering::Relaxed), 0, "opening a corrupt file panicked; see the output above");
+    assert_eq!(
+        PANICS.load(Ordering::Relaxed),
+        0,
+        "opening a corrupt file panicked; see the output above"
+    );
 }

@@ -22,7 +22,10 @@ fn entry(index: u64, term: u64, bytes: usize) -> Entry {
 }
 
 fn snapshot(index: u64, term: u64, bytes: usize) -> Snapshot {
-    let mut snapshot = Snapshot { data: vec![0x5a; bytes].into(), ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        data: vec![0x5a; bytes].into(),
+        ..Snapshot::default()
+    };
     let meta = snapshot.mut_metadata();
     (meta.index, meta.term) = (index, term);
     meta.mut_conf_state().set_voters(vec![1]);
@@ -30,7 +33,10 @@ fn snapshot(index: u64, term: u64, bytes: usize) -> Snapshot {
 }
 
 fn appends(entries: Vec<Entry>) -> WriteBatch {
-    WriteBatch { entries, ..WriteBatch::default() }
+    WriteBatch {
+        entries,
+        ..WriteBatch::default()
+    }
 }
 
 /// Creates a state file and a `MemoryDisk` with the same contents. The contents include overwritten entries, a
@@ -40,15 +46,25 @@ fn populate(path: &Path) -> (RedbDisk, MemoryDisk) {
     let mut disk = RedbDisk::create(path, &first).expect("state file should be created");
     let mut model = MemoryDisk::create(first);
     let mut both = |write: &WriteBatch| {
-        disk.append(write).and_then(|()| disk.sync()).expect("write should succeed");
-        model.append(write).and_then(|()| model.sync()).expect("write should succeed");
+        disk.append(write)
+            .and_then(|()| disk.sync())
+            .expect("write should succeed");
+        model
+            .append(write)
+            .and_then(|()| model.sync())
+            .expect("write should succeed");
     };
     for index in 2..40 {
         both(&appends(vec![entry(index, 1, 100)]));
     }
     both(&appends(vec![entry(20, 2, 5_000), entry(21, 2, 10)]));
     both(&WriteBatch {
-        hard_state: Some(HardState { term: 2, vote: 1, commit: 21, ..HardState::default() }),
+        hard_state: Some(HardState {
+            term: 2,
+            vote: 1,
+            commit: 21,
+            ..HardState::default()
+        }),
         ..WriteBatch::default()
     });
     both(&WriteBatch {
@@ -76,8 +92,13 @@ fn state_file_and_in_memory_disk_are_equal_after_same_writes() {
         compact: Some(Compact::All(LogPosition { index: 90, term: 3 })),
         ..WriteBatch::default()
     };
-    disk.append(&installed).and_then(|()| disk.sync()).expect("write should succeed");
-    model.append(&installed).and_then(|()| model.sync()).expect("write should succeed");
+    disk.append(&installed)
+        .and_then(|()| disk.sync())
+        .expect("write should succeed");
+    model
+        .append(&installed)
+        .and_then(|()| model.sync())
+        .expect("write should succeed");
     drop(disk);
     assert!(open(&dir.file()).expect("file should open") == model.crash());
 }
@@ -87,9 +108,12 @@ fn compacting_already_compacted_entries_changes_nothing() {
     let dir = TempDir::new("behind");
     let (mut disk, mut model) = populate(&dir.file());
     let compact = Some(Compact::UpTo(LogPosition { index: 5, term: 1 }));
-    disk.append(&WriteBatch { compact, ..WriteBatch::default() })
-        .and_then(|()| disk.sync())
-        .expect("write should succeed");
+    disk.append(&WriteBatch {
+        compact,
+        ..WriteBatch::default()
+    })
+    .and_then(|()| disk.sync())
+    .expect("write should succeed");
     drop(disk);
     assert!(open(&dir.file()).expect("file should open") == model.crash());
 }
@@ -99,12 +123,18 @@ fn only_synced_appends_survive_reopen() {
     let dir = TempDir::new("unsynced");
     let mut disk =
         RedbDisk::create(&dir.file(), &initial_test_state(1, &[1])).expect("state file should be created");
-    disk.append(&appends(vec![entry(2, 1, 10)])).expect("append should succeed");
-    disk.append(&appends(vec![entry(3, 1, 10)])).expect("append should succeed");
+    disk.append(&appends(vec![entry(2, 1, 10)]))
+        .expect("append should succeed");
+    disk.append(&appends(vec![entry(3, 1, 10)]))
+        .expect("append should succeed");
     disk.sync().expect("sync should succeed");
-    disk.append(&appends(vec![entry(4, 1, 10)])).expect("append should succeed");
+    disk.append(&appends(vec![entry(4, 1, 10)]))
+        .expect("append should succeed");
     drop(disk);
-    assert_eq!(open(&dir.file()).expect("file should open").entries, [entry(2, 1, 10), entry(3, 1, 10)]);
+    assert_eq!(
+        open(&dir.file()).expect("file should open").entries,
+        [entry(2, 1, 10), entry(3, 1, 10)]
+    );
 }
 
 #[test]
@@ -113,14 +143,20 @@ fn state_file_cannot_be_recreated_and_cannot_be_opened_while_in_use() {
     assert!(matches!(open(&dir.file()), Err(DiskError::Missing { .. })));
     let (disk, mut model) = populate(&dir.file());
     let first = initial_test_state(1, &[1]);
-    assert!(matches!(RedbDisk::create(&dir.file(), &first), Err(DiskError::Exists { .. })));
+    assert!(matches!(
+        RedbDisk::create(&dir.file(), &first),
+        Err(DiskError::Exists { .. })
+    ));
     assert!(matches!(open(&dir.file()), Err(DiskError::InUse { .. })));
     drop(disk);
     assert!(open(&dir.file()).expect("file should open") == model.crash());
     let left = fs::read_dir(dir.path())
         .expect("directory should be readable")
         .map(|entry| entry.expect("read should succeed").path());
-    assert_eq!(left.collect::<BTreeSet<_>>(), [dir.file(), dir.file().with_extension("reserve")].into());
+    assert_eq!(
+        left.collect::<BTreeSet<_>>(),
+        [dir.file(), dir.file().with_extension("reserve")].into()
+    );
 }
 
 /// Returns the bytes of a state file that is still open, as a killed process would leave it, and the expected state.
@@ -149,7 +185,11 @@ fn corrupt_file_is_rejected_and_left_unmodified() {
         let mut damaged = bytes.clone();
         // Choose a random bit to flip. In odd rounds, choose it from the start of the file, where the headers and the
         // oldest data are.
-        let reach = if round % 2 == 0 { bytes.len() } else { 300_000.min(bytes.len()) };
+        let reach = if round % 2 == 0 {
+            bytes.len()
+        } else {
+            300_000.min(bytes.len())
+        };
         let bit = usize::try_from(splitmix64(round)).expect("usize should have 64 bits") % (reach * 8);
         damaged[bit / 8] ^= 1 << (bit % 8);
         fs::write(dir.file(), &damaged).expect("write should succeed");
@@ -158,7 +198,9 @@ fn corrupt_file_is_rejected_and_left_unmodified() {
             Err(error @ (DiskError::Corrupt { .. } | DiskError::Format { .. })) => {
                 refused += 1;
                 assert!(
-                    error.to_string().contains(dir.file().to_str().expect("path should be UTF-8")),
+                    error
+                        .to_string()
+                        .contains(dir.file().to_str().expect("path should be UTF-8")),
                     "{error}"
                 );
                 assert!(
@@ -195,10 +237,14 @@ fn state_file_keeps_its_preallocated_space_after_failed_recovery() {
     fs::rename(&path, &away).expect("rename should succeed");
     disk.recover().expect_err("recovery should fail without the file");
     fs::rename(&away, &path).expect("rename should succeed");
-    disk.recover().expect("recovery should succeed once the file is back");
+    disk.recover()
+        .expect("recovery should succeed once the file is back");
     let file = fs::metadata(&path).expect("file should be accessible");
     let kept = (file.blocks() * 512).saturating_sub(file.size());
-    assert!(kept > 1 << 20 && !path.with_extension("reserve").exists(), "{kept} bytes");
+    assert!(
+        kept > 1 << 20 && !path.with_extension("reserve").exists(),
+        "{kept} bytes"
+    );
 }
 
 /// Tests that mount a file system.
@@ -215,8 +261,14 @@ mod needs_root {
             let dir = TempDir::new("full");
             let size = format!("size={bytes}");
             let flags = nix::mount::MsFlags::empty();
-            nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some(size.as_str()))
-                .expect("mounting a tmpfs requires root");
+            nix::mount::mount(
+                Some("tmpfs"),
+                dir.path(),
+                Some("tmpfs"),
+                flags,
+                Some(size.as_str()),
+            )
+            .expect("mounting a tmpfs requires root");
             Self(dir)
         }
 
@@ -233,8 +285,14 @@ mod needs_root {
         fn grow(&self, bytes: usize) {
             let size = format!("size={bytes}");
             let flags = nix::mount::MsFlags::MS_REMOUNT;
-            nix::mount::mount(Some("tmpfs"), self.0.path(), Some("tmpfs"), flags, Some(size.as_str()))
-                .expect("resize should succeed");
+            nix::mount::mount(
+                Some("tmpfs"),
+                self.0.path(),
+                Some("tmpfs"),
+                flags,
+                Some(size.as_str()),
+            )
+            .expect("resize should succeed");
         }
     }
 
@@ -260,10 +318,15 @@ mod needs_root {
             assert!(written < 1_000, "the disk never fills");
         };
         assert!(error.is_full(), "{error}");
-        assert!(error.to_string().contains(path.to_str().expect("path should be UTF-8")));
+        assert!(
+            error
+                .to_string()
+                .contains(path.to_str().expect("path should be UTF-8"))
+        );
 
         small.grow(64 << 20);
-        disk.recover().expect("disk should be writable once space is available");
+        disk.recover()
+            .expect("disk should be writable once space is available");
         disk.append(&appends(vec![entry(written + 1, 1, 100_000)]))
             .and_then(|()| disk.sync())
             .expect("write should succeed");

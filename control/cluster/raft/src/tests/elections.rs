@@ -9,14 +9,29 @@ use crate::testing::{Group, put};
 
 /// Elects a leader among `voters`, and returns the group, the leader and the followers in ascending order.
 fn elected_group(voters: &[u64], seed: u64) -> (Group, u64, Vec<u64>) {
-    let mut group = Group::new(voters, ReplicaConfig { seed, ..ReplicaConfig::default() });
+    let mut group = Group::new(
+        voters,
+        ReplicaConfig {
+            seed,
+            ..ReplicaConfig::default()
+        },
+    );
     let leader = group.elect();
     group.tick(2);
-    (group, leader, voters.iter().copied().filter(|id| *id != leader).collect())
+    (
+        group,
+        leader,
+        voters.iter().copied().filter(|id| *id != leader).collect(),
+    )
 }
 
 fn step(group: &mut Group, id: u64, input: Input) {
-    group.member(id).driver.replica_mut().step(input).expect("the input should be accepted");
+    group
+        .member(id)
+        .driver
+        .replica_mut()
+        .step(input)
+        .expect("the input should be accepted");
 }
 
 /// All members tick at the same time, so members with equal election timeouts start competing elections.
@@ -34,7 +49,10 @@ fn failover_takes_one_election_round() {
             !followers.into_iter().any(won)
         };
         let seeds: Vec<u64> = (0..200).filter(needs_second_round).collect();
-        assert!(seeds.is_empty(), "voters {voters:?} had a split vote with the seeds {seeds:?}");
+        assert!(
+            seeds.is_empty(),
+            "voters {voters:?} had a split vote with the seeds {seeds:?}"
+        );
     }
 }
 
@@ -56,7 +74,14 @@ fn longer_log_wins_against_higher_raft_id() {
 fn withdraws(group: &mut Group, to: u64, from: u64) -> bool {
     let node = group.member(to).replica().node();
     let (term, index) = (node.status().term, node.last_index());
-    let mut request = Message { from, to, term: term + 1, log_term: term, index, ..Message::default() };
+    let mut request = Message {
+        from,
+        to,
+        term: term + 1,
+        log_term: term,
+        index,
+        ..Message::default()
+    };
     request.set_msg_type(MessageType::MsgRequestPreVote);
     step(group, to, Input::Campaign);
     step(group, to, Input::Message(Box::new(request)));

@@ -1,10 +1,10 @@
 //! Tests for elections, replication and snapshots, using replicas on a simulated network.
 
 use mesh_core::command::init_cluster;
-use mesh_core::spec::RaftTicks;
 use mesh_core::store::Store;
 use mesh_core::testing::{Seeded, init_request};
-use mesh_core::time::Timestamp;
+use mesh_model::spec::RaftTicks;
+use mesh_model::time::Timestamp;
 use raft::StateRole;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType,
@@ -60,7 +60,10 @@ fn group_with(ticks: RaftTicks) -> (Group, u64) {
 
 #[test]
 fn election_tick_setting_lengthens_election_timeout() {
-    let (mut group, leader) = group_with(RaftTicks { election: 50, heartbeat: 1 });
+    let (mut group, leader) = group_with(RaftTicks {
+        election: 50,
+        heartbeat: 1,
+    });
     let has_successor = |group: &Group| (1..=3).any(|id| id != leader && group.role(id) == StateRole::Leader);
     group.isolated.insert(leader);
     group.tick(40);
@@ -72,16 +75,26 @@ fn election_tick_setting_lengthens_election_timeout() {
 #[test]
 fn heartbeat_tick_setting_determines_heartbeat_interval() {
     for (heartbeat, expected) in [(1, 50..=55), (5, 10..=15), (10, 5..=5)] {
-        let (mut group, leader) = group_with(RaftTicks { election: 100, heartbeat });
+        let (mut group, leader) = group_with(RaftTicks {
+            election: 100,
+            heartbeat,
+        });
         let member = group.member(leader);
         for _ in 0..100 {
-            member.driver.replica_mut().step(Input::Tick).expect("tick should be accepted");
+            member
+                .driver
+                .replica_mut()
+                .step(Input::Tick)
+                .expect("tick should be accepted");
             member.flush().expect("disk should be healthy");
         }
         let is_counted =
             |sent: &&Message| sent.get_msg_type() == MessageType::MsgHeartbeat && sent.to == leader % 3 + 1;
         let sent = member.seen.messages.iter().filter(is_counted).count();
-        assert!(expected.contains(&sent), "{sent} heartbeats with a setting of {heartbeat}");
+        assert!(
+            expected.contains(&sent),
+            "{sent} heartbeats with a setting of {heartbeat}"
+        );
     }
 }
 
@@ -95,7 +108,11 @@ fn log_is_compacted_when_it_exceeds_byte_limit() {
         group.commit(1, &put(number));
         let node = group.member(1).replica().node();
         let limit = node.snapshot_bytes().max(config.compaction.max_log_bytes);
-        assert!(node.log_bytes() <= limit, "{} bytes after {number} entries", node.log_bytes());
+        assert!(
+            node.log_bytes() <= limit,
+            "{} bytes after {number} entries",
+            node.log_bytes()
+        );
         snapshots.insert(node.snapshot_position().index);
     }
     assert!(
@@ -107,7 +124,13 @@ fn log_is_compacted_when_it_exceeds_byte_limit() {
 #[test]
 fn same_seed_reproduces_message_trace() {
     let run = |seed| {
-        let mut group = Group::new(&[1, 2, 3], ReplicaConfig { seed, ..ReplicaConfig::default() });
+        let mut group = Group::new(
+            &[1, 2, 3],
+            ReplicaConfig {
+                seed,
+                ..ReplicaConfig::default()
+            },
+        );
         let leader = group.elect();
         group.commit(leader, &put(1));
         group.isolated.insert(leader);
@@ -125,7 +148,9 @@ fn same_seed_reproduces_message_trace() {
 fn transaction_conflict_is_reported_to_proposer() {
     let mut group = Group::new(&[1], ReplicaConfig::default());
     group.commit(1, &put(7));
-    let again = group.propose(1, &put(7)).expect("the leader should accept the proposal");
+    let again = group
+        .propose(1, &put(7))
+        .expect("the leader should accept the proposal");
     group.deliver();
     assert!(matches!(group.outcome(1, again), Some(Outcome::Conflict(_))));
 }
@@ -143,7 +168,9 @@ fn proposal_is_not_applied_if_new_leader_overwrites_its_log_entry() {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
     let old = group.elect();
     group.isolated.insert(old);
-    let lost = group.propose(old, &put(1)).expect("the isolated leader should still accept proposals");
+    let lost = group
+        .propose(old, &put(1))
+        .expect("the isolated leader should still accept proposals");
     let new = group.elect();
     group.commit(new, &put(2));
     assert_eq!(group.outcome(old, lost), None);
@@ -165,7 +192,11 @@ fn suspended_leader_serves_no_stale_read() {
     for _ in 0..60 {
         for (id, member) in &mut group.members {
             if *id != old {
-                member.driver.replica_mut().step(Input::Tick).expect("tick should be accepted");
+                member
+                    .driver
+                    .replica_mut()
+                    .step(Input::Tick)
+                    .expect("tick should be accepted");
             }
         }
         group.deliver();
@@ -178,12 +209,22 @@ fn suspended_leader_serves_no_stale_read() {
         .0;
     group.commit(new, &put(2));
     assert_eq!(group.role(old), StateRole::Leader);
-    let read = group.member(old).driver.replica_mut().read().expect("read should start");
+    let read = group
+        .member(old)
+        .driver
+        .replica_mut()
+        .read()
+        .expect("read should start");
     group.deliver();
     assert!(!group.member(old).seen.reads.contains(&read));
     group.isolated.clear();
     group.tick(30);
-    let read = group.member(old).driver.replica_mut().read().expect("read should start");
+    let read = group
+        .member(old)
+        .driver
+        .replica_mut()
+        .read()
+        .expect("read should start");
     group.deliver();
     assert!(group.member(old).seen.reads.contains(&read));
     assert!(has(group.member(old).replica().store(), 2));
@@ -195,7 +236,9 @@ fn follower_acknowledges_only_durable_entries() {
     let leader = group.elect();
     let follower = leader % 3 + 1;
     group.member(follower).disk.limit_appends(Some(0));
-    let proposed = group.propose(leader, &put(1)).expect("the leader should accept the proposal");
+    let proposed = group
+        .propose(leader, &put(1))
+        .expect("the leader should accept the proposal");
     let member = group.member(leader);
     member.flush().expect("disk should be healthy");
     let messages = std::mem::take(&mut member.seen.messages);
@@ -204,15 +247,30 @@ fn follower_acknowledges_only_durable_entries() {
         .find(|message| message.to == follower)
         .expect("the leader should send an append message");
     let member = group.member(follower);
-    member.driver.replica_mut().step(Input::Message(Box::new(append))).expect("input should be accepted");
+    member
+        .driver
+        .replica_mut()
+        .step(Input::Message(Box::new(append)))
+        .expect("input should be accepted");
     assert!(matches!(member.flush(), Err(FlushError::Disk(error)) if error.is_full()));
-    assert!(member.seen.messages.is_empty(), "the follower acknowledged an entry that it has not persisted");
-    assert_eq!(member.driver.replica_mut().step(Input::Tick), Err(StepError::AwaitsAdvance));
+    assert!(
+        member.seen.messages.is_empty(),
+        "the follower acknowledged an entry that it has not persisted"
+    );
+    assert_eq!(
+        member.driver.replica_mut().step(Input::Tick),
+        Err(StepError::AwaitsAdvance)
+    );
     member.disk.limit_appends(None);
-    member.flush().expect("disk should be writable once space is available");
+    member
+        .flush()
+        .expect("disk should be writable once space is available");
     assert_eq!(member.seen.messages.len(), 1);
     group.deliver();
-    assert!(matches!(group.outcome(leader, proposed), Some(Outcome::Committed(_))));
+    assert!(matches!(
+        group.outcome(leader, proposed),
+        Some(Outcome::Committed(_))
+    ));
 }
 
 #[test]
@@ -235,8 +293,17 @@ fn store_is_restored_from_snapshot_and_log_after_restart() {
         group.commit(1, &put(number));
     }
     let before = group.member(1).replica().store().digest();
-    let PersistentState { snapshot, entries, compacted: truncated, .. } = group.member(1).disk.crash();
-    assert!(snapshot.get_metadata().index >= 60, "{}", snapshot.get_metadata().index);
+    let PersistentState {
+        snapshot,
+        entries,
+        compacted: truncated,
+        ..
+    } = group.member(1).disk.crash();
+    assert!(
+        snapshot.get_metadata().index >= 60,
+        "{}",
+        snapshot.get_metadata().index
+    );
     assert!(entries.len() <= 25 && truncated.index + 5 == snapshot.get_metadata().index);
     group.restart(1);
     assert_eq!(group.member(1).replica().store().digest(), before);
@@ -256,7 +323,14 @@ fn lagging_follower_catches_up_after_snapshot_message_is_lost() {
     assert!(!has(group.member(behind).replica().store(), 59));
     group.lost.clear();
     group.tick(60);
-    assert!(group.member(behind).seen.applied.iter().any(|(_, replaced)| *replaced));
+    assert!(
+        group
+            .member(behind)
+            .seen
+            .applied
+            .iter()
+            .any(|(_, replaced)| *replaced)
+    );
     group.assert_equal();
     group.restart(behind);
     group.tick(30);
@@ -267,7 +341,10 @@ fn change(kind: ConfChangeType, nodes: &[u64]) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     change.set_transition(ConfChangeTransition::Implicit);
     for node in nodes {
-        let mut single = ConfChangeSingle { node_id: *node, ..ConfChangeSingle::default() };
+        let mut single = ConfChangeSingle {
+            node_id: *node,
+            ..ConfChangeSingle::default()
+        };
         single.set_change_type(kind);
         change.mut_changes().push(single);
     }
@@ -281,15 +358,27 @@ fn group_leaves_joint_consensus_after_voters_are_added() {
     // Start two new members that know only the current list of voters. They will receive the log and the store from the
     // leader.
     for id in [2, 3] {
-        group.start(PersistentState { raft_id: id, ..initial_test_state(1, &[1]) });
+        group.start(PersistentState {
+            raft_id: id,
+            ..initial_test_state(1, &[1])
+        });
     }
     let added = Input::Change(change(ConfChangeType::AddNode, &[2, 3]));
-    group.member(1).driver.replica_mut().step(added).expect("input should be accepted");
+    group
+        .member(1)
+        .driver
+        .replica_mut()
+        .step(added)
+        .expect("input should be accepted");
     group.deliver();
     group.tick(60);
     for id in [1, 2, 3] {
         let members = group.member(id).replica().conf_state();
-        assert_eq!((members.voters.len(), members.voters_outgoing.len()), (3, 0), "at {id}");
+        assert_eq!(
+            (members.voters.len(), members.voters_outgoing.len()),
+            (3, 0),
+            "at {id}"
+        );
     }
     group.assert_equal();
     group.restart(2);
@@ -305,14 +394,22 @@ fn new_leader_finishes_interrupted_membership_change() {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
     let old = group.elect();
     for id in [4, 5] {
-        group.start(PersistentState { raft_id: id, ..initial_test_state(1, &[1, 2, 3]) });
+        group.start(PersistentState {
+            raft_id: id,
+            ..initial_test_state(1, &[1, 2, 3])
+        });
     }
     // Add two voters. During the change, Raft uses a joint configuration that contains both the old and the new voters.
     // With `ConfChangeTransition::Explicit`, Raft keeps that configuration until `RaftNode::leave_joint` proposes
     // leaving it.
     let mut enter = change(ConfChangeType::AddNode, &[4, 5]);
     enter.set_transition(ConfChangeTransition::Explicit);
-    group.member(old).driver.replica_mut().step(Input::Change(enter)).expect("input should be accepted");
+    group
+        .member(old)
+        .driver
+        .replica_mut()
+        .step(Input::Change(enter))
+        .expect("input should be accepted");
     while !group.member(old).replica().members().is_joint() {
         group.deliver_some(1);
     }
@@ -320,12 +417,22 @@ fn new_leader_finishes_interrupted_membership_change() {
     // that proposal.
     group.isolated.insert(old);
     let leave_index = group.member(old).replica().node().last_index();
-    let holders = group.members.values().filter(|member| member.replica().node().last_index() == leave_index);
+    let holders = group
+        .members
+        .values()
+        .filter(|member| member.replica().node().last_index() == leave_index);
     assert_eq!(holders.count(), 1);
     let new = group.elect();
     assert_ne!(new, old);
     group.tick(20);
-    assert!(group.member(new).replica().conf_state().voters_outgoing.is_empty());
+    assert!(
+        group
+            .member(new)
+            .replica()
+            .conf_state()
+            .voters_outgoing
+            .is_empty()
+    );
     group.isolated.clear();
     group.tick(60);
     group.assert_equal();
@@ -337,7 +444,12 @@ fn raft_replica_fails_if_log_entry_has_unknown_format_version() {
     let mut group = Group::new(&[1], ReplicaConfig::default());
     let mut entry = proposal::encode(ProposalId(1), &put(1), u16::MAX).expect("encoding should succeed");
     entry[0] = 9;
-    group.member(1).driver.replica_mut().propose(ProposalId(1), entry).expect("input should be accepted");
+    group
+        .member(1)
+        .driver
+        .replica_mut()
+        .propose(ProposalId(1), entry)
+        .expect("input should be accepted");
     let stopped = group.member(1).flush();
     let Err(FlushError::Replica(ReplicaError::Entry { source, .. })) = stopped else {
         panic!("{stopped:?}");
@@ -348,7 +460,11 @@ fn raft_replica_fails_if_log_entry_has_unknown_format_version() {
 #[test]
 fn replica_rejects_misaddressed_messages_and_internal_message_types() {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
-    let mut message = Message { from: 2, to: 3, ..Default::default() };
+    let mut message = Message {
+        from: 2,
+        to: 3,
+        ..Default::default()
+    };
     message.set_msg_type(MessageType::MsgHeartbeat);
     for (from, to, kind) in [
         (2, 3, MessageType::MsgHeartbeat),
@@ -358,7 +474,11 @@ fn replica_rejects_misaddressed_messages_and_internal_message_types() {
     ] {
         (message.from, message.to) = (from, to);
         message.set_msg_type(kind);
-        let taken = group.member(1).driver.replica_mut().step(Input::Message(Box::new(message.clone())));
+        let taken = group
+            .member(1)
+            .driver
+            .replica_mut()
+            .step(Input::Message(Box::new(message.clone())));
         assert_eq!(taken, Err(StepError::Misdelivered { kind, from, to }));
     }
 }
@@ -368,7 +488,13 @@ fn replica_rejects_misaddressed_messages_and_internal_message_types() {
 #[test]
 fn voters_with_stale_logs_cannot_win_election() {
     for (seed, is_far) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
-        let mut group = Group::new(&[1, 2, 3], ReplicaConfig { seed, ..ReplicaConfig::default() });
+        let mut group = Group::new(
+            &[1, 2, 3],
+            ReplicaConfig {
+                seed,
+                ..ReplicaConfig::default()
+            },
+        );
         let leader = group.elect();
         group.commit(leader, &put(1));
         group.tick(5);
@@ -384,10 +510,17 @@ fn voters_with_stale_logs_cannot_win_election() {
         // clean shutdown, so that it persists its commit index.
         let member = group.member(leader);
         let last = member.replica().shutdown_write();
-        member.disk.append(&last).and_then(|()| member.disk.sync()).expect("disk should be healthy");
+        member
+            .disk
+            .append(&last)
+            .and_then(|()| member.disk.sync())
+            .expect("disk should be healthy");
         group.restart(leader);
         let next = group.elect();
-        assert!(has(group.members[&next].replica().store(), 2), "seed {seed}: {next} leads, not {leader}");
+        assert!(
+            has(group.members[&next].replica().store(), 2),
+            "seed {seed}: {next} leads, not {leader}"
+        );
     }
 }
 
@@ -408,12 +541,26 @@ fn pre_vote_rejection_carries_commit_index() {
     group.tick(60);
     let member = group.member(voter);
     let term = member.replica().status().term + 1;
-    let mut request = Message { from: old, to: voter, term, index: 1, log_term: 1, ..Message::default() };
+    let mut request = Message {
+        from: old,
+        to: voter,
+        term,
+        index: 1,
+        log_term: 1,
+        ..Message::default()
+    };
     request.set_msg_type(MessageType::MsgRequestPreVote);
-    member.driver.replica_mut().step(Input::Message(Box::new(request))).expect("input should be accepted");
+    member
+        .driver
+        .replica_mut()
+        .step(Input::Message(Box::new(request)))
+        .expect("input should be accepted");
     member.flush().expect("disk should be healthy");
     let responses = std::mem::take(&mut member.seen.messages);
-    let refusal = responses.iter().find(|message| message.to == old).expect("the voter should respond");
+    let refusal = responses
+        .iter()
+        .find(|message| message.to == old)
+        .expect("the voter should respond");
     assert!(refusal.reject && refusal.commit > 5, "{refusal:?}");
 }
 
@@ -439,7 +586,12 @@ fn follower_rejects_leader_with_divergent_log() {
         (1..=written).for_each(|number| group.commit(leader, &put(1_000 + number)));
         group.isolated.clear();
         group.tick(60);
-        assert!(group.refused.iter().any(|error| matches!(error, StepError::DivergentLog { .. })));
+        assert!(
+            group
+                .refused
+                .iter()
+                .any(|error| matches!(error, StepError::DivergentLog { .. }))
+        );
         assert_eq!(group.member(leader).replica().node().acknowledged()[&third], 0);
         let store = group.member(third).replica().store();
         assert!(

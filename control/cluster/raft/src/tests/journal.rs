@@ -15,7 +15,10 @@ use crate::testing::{TempDir, initial_test_state};
 const JOURNAL: usize = 1536;
 
 const SECRET: &[u8] = b"secret";
-const KEY: DataKey = DataKey { id: 1, bytes: [1; 32] };
+const KEY: DataKey = DataKey {
+    id: 1,
+    bytes: [1; 32],
+};
 
 fn encryption() -> Encryption {
     Encryption::Encrypted(KeyRing::new(KEY))
@@ -32,15 +35,35 @@ impl Fixture {
     fn new() -> Self {
         let (first, backend): (_, Backend) = (initial_test_state(1, &[1]), Arc::new(InMemoryBackend::new()));
         let disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend)).unwrap();
-        Self { backend, disk, model: MemoryDisk::create(first) }
+        Self {
+            backend,
+            disk,
+            model: MemoryDisk::create(first),
+        }
     }
 
     fn commit(&mut self, index: u64, term: u64, repeats: usize) {
-        let entries = vec![Entry { index, term, data: SECRET.repeat(repeats).into(), ..Entry::default() }];
-        let hard_state = Some(HardState { term, commit: index - 1, ..HardState::default() });
-        let write = WriteBatch { entries, hard_state, ..WriteBatch::default() };
+        let entries = vec![Entry {
+            index,
+            term,
+            data: SECRET.repeat(repeats).into(),
+            ..Entry::default()
+        }];
+        let hard_state = Some(HardState {
+            term,
+            commit: index - 1,
+            ..HardState::default()
+        });
+        let write = WriteBatch {
+            entries,
+            hard_state,
+            ..WriteBatch::default()
+        };
         self.disk.append(&write).and_then(|()| self.disk.sync()).unwrap();
-        self.model.append(&write).and_then(|()| self.model.sync()).unwrap();
+        self.model
+            .append(&write)
+            .and_then(|()| self.model.sync())
+            .unwrap();
     }
 
     /// Returns the bytes of the Raft state file as they would be if the process were killed now.
@@ -94,8 +117,14 @@ fn deferred_sync_moves_long_journal_to_database() {
 fn key_rotation_erases_journal() {
     let mut fixture = Fixture::new();
     (2..200).for_each(|index| fixture.commit(index, 1, 50));
-    let keys = KeyRing::new(DataKey { id: 2, bytes: [2; 32] });
-    fixture.disk.reencrypt(&Encryption::Encrypted(keys.clone().with_previous(KEY))).unwrap();
+    let keys = KeyRing::new(DataKey {
+        id: 2,
+        bytes: [2; 32],
+    });
+    fixture
+        .disk
+        .reencrypt(&Encryption::Encrypted(keys.clone().with_previous(KEY)))
+        .unwrap();
     while !fixture.disk.reencrypt_some().unwrap() {}
     let file = fixture.file();
     assert!(file[JOURNAL..HEADER_BYTES].iter().all(|byte| *byte == 0));
@@ -116,7 +145,10 @@ fn records_discarded_by_rollback_do_not_return() {
     (fixture.disk, fixture.model) = (disk, MemoryDisk::create(saved));
     for index in 13..30 {
         fixture.commit(index, 2, 50);
-        assert!(open(&std::fs::read(dir.file()).unwrap()).unwrap() == fixture.model.crash(), "entry {index}");
+        assert!(
+            open(&std::fs::read(dir.file()).unwrap()).unwrap() == fixture.model.crash(),
+            "entry {index}"
+        );
     }
 }
 
@@ -128,7 +160,10 @@ fn every_commit_survives_when_process_is_killed() {
     let sizes = [1, 100, 1, 1, 200, 400, 1, 1_000, 1, 5_000, 5_000, 1, 11_000];
     for (number, repeats) in (0..30).zip(sizes.into_iter().cycle()) {
         fixture.commit(2 + number - number / 4, 1 + number / 4, repeats);
-        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "commit {number}");
+        assert!(
+            open(&fixture.file()).unwrap() == fixture.model.crash(),
+            "commit {number}"
+        );
     }
 }
 
@@ -140,11 +175,15 @@ fn journaled_commits_survive_repeated_reopen() {
         if index % 3 == 0 {
             for _ in 0..2 {
                 fixture.backend = backend_with(&fixture.file());
-                fixture.disk =
-                    RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap().0;
+                fixture.disk = RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend))
+                    .unwrap()
+                    .0;
             }
         }
-        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "entry {index}");
+        assert!(
+            open(&fixture.file()).unwrap() == fixture.model.crash(),
+            "entry {index}"
+        );
     }
 }
 
@@ -158,6 +197,9 @@ fn corrupt_journal_record_is_rejected() {
     for offset in records.flat_map(|record| [record, record + 200]) {
         let mut file = fixture.file();
         file[offset] ^= 1;
-        assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "offset {offset}");
+        assert!(
+            matches!(open(&file), Err(DiskError::Corrupt { .. })),
+            "offset {offset}"
+        );
     }
 }

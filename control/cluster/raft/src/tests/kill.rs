@@ -10,7 +10,10 @@ const FILE: &str = "MESH_RAFT_KILL_TEST_FILE";
 const FIRST: &str = "MESH_RAFT_KILL_TEST_FIRST";
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("runtime should start")
 }
 
 /// Proposes transactions until the process is killed.
@@ -20,10 +23,16 @@ fn child_process_proposes_transactions_until_it_is_killed() {
     let (file, first) = (std::env::var(FILE).unwrap(), std::env::var(FIRST).unwrap());
     let first: u128 = first.parse().expect("environment variable should be a number");
     runtime().block_on(async {
-        let config =
-            RaftConfig::new(file, 1, u64::try_from(first).expect("value should fit the integer type") + 1);
-        let raft =
-            if first == 0 { Raft::bootstrap(config, put(u128::MAX)).await } else { Raft::open(config).await };
+        let config = RaftConfig::new(
+            file,
+            1,
+            u64::try_from(first).expect("value should fit the integer type") + 1,
+        );
+        let raft = if first == 0 {
+            Raft::bootstrap(config, put(u128::MAX)).await
+        } else {
+            Raft::open(config).await
+        };
         let raft = raft.expect("file should open");
         let mut proposals = tokio::task::JoinSet::new();
         for number in first.. {
@@ -73,10 +82,17 @@ fn run_child(dir: &TempDir, first: u128, count: usize) -> Vec<u128> {
     let mut child = KillOnDrop(child);
     let mut lines = BufReader::new(child.0.stdout.take().expect("stdout should be piped")).lines();
     let mut acked = Vec::new();
-    let number = |line: String| line.strip_prefix("acked ").and_then(|number| number.parse::<u128>().ok());
+    let number = |line: String| {
+        line.strip_prefix("acked ")
+            .and_then(|number| number.parse::<u128>().ok())
+    };
     while acked.len() < count {
         acked.extend(
-            lines.next().and_then(Result::ok).map(number).expect("the child should still be running"),
+            lines
+                .next()
+                .and_then(Result::ok)
+                .map(number)
+                .expect("the child should still be running"),
         );
     }
     child.0.kill().expect("child should be killed");
@@ -97,8 +113,15 @@ fn acknowledged_writes_survive_sigkill() {
         let raft = open().await.expect("file should open");
         let store = raft.store();
         let missing: Vec<_> = acked.iter().filter(|number| !has(&store, **number)).collect();
-        assert!(missing.is_empty(), "{} acknowledged, {missing:?} missing", acked.len());
+        assert!(
+            missing.is_empty(),
+            "{} acknowledged, {missing:?} missing",
+            acked.len()
+        );
         raft.shutdown().await;
-        assert_eq!(open().await.expect("file should reopen").store().digest(), store.digest());
+        assert_eq!(
+            open().await.expect("file should reopen").store().digest(),
+            store.digest()
+        );
     });
 }

@@ -9,7 +9,15 @@ use crate::replica::{CompactionPolicy, ReplicaConfig, joiner_state};
 use crate::testing::{Group, has, put};
 
 fn addr(id: u64) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, u8::try_from(id).expect("value should fit the integer type")], 2377))
+    SocketAddr::from((
+        [
+            192,
+            0,
+            2,
+            u8::try_from(id).expect("value should fit the integer type"),
+        ],
+        2377,
+    ))
 }
 
 fn add(id: u64) -> MemberChange {
@@ -41,7 +49,13 @@ fn add_voter(group: &mut Group, leader: u64, id: u64) {
 }
 
 fn voters(group: &mut Group, at: u64) -> Vec<u64> {
-    group.member(at).replica().members().voters().into_iter().collect()
+    group
+        .member(at)
+        .replica()
+        .members()
+        .voters()
+        .into_iter()
+        .collect()
 }
 
 #[test]
@@ -60,12 +74,23 @@ fn member_addresses_replicate_and_survive_restart() {
     }
     (30..60).for_each(|number| group.commit(1, &put(number)));
     let snapshot = group.member(2).disk.crash().snapshot.get_metadata().index;
-    assert!(snapshot > 40, "the snapshot at index {snapshot} should include the membership changes");
+    assert!(
+        snapshot > 40,
+        "the snapshot at index {snapshot} should include the membership changes"
+    );
     group.restart(2);
     let members = group.member(2).replica().members().clone();
     assert_eq!(members.get(2).and_then(|member| member.addr), Some(addr(2)));
     group.commit_change(1, MemberChange::UpdateAddress { id: 2, addr: addr(9) });
-    assert_eq!(group.member(1).replica().members().get(2).and_then(|member| member.addr), Some(addr(9)));
+    assert_eq!(
+        group
+            .member(1)
+            .replica()
+            .members()
+            .get(2)
+            .and_then(|member| member.addr),
+        Some(addr(9))
+    );
     assert_eq!(voters(&mut group, 1), [1, 2, 3]);
 }
 
@@ -79,17 +104,31 @@ fn lagging_learner_cannot_be_promoted() {
     start_joiner(&mut group, 2);
     group.isolated.insert(2);
     group.commit_change(1, add(2));
-    let member = group.member(1).replica().members().get(2).expect("member should exist");
+    let member = group
+        .member(1)
+        .replica()
+        .members()
+        .get(2)
+        .expect("member should exist");
     assert_eq!((member.kind, member.addr), (MemberKind::Learner, Some(addr(2))));
     let promote = MemberChange::Promote { id: 2 };
     for force in [false, true] {
-        assert_eq!(group.change(1, promote, force), Err(ChangeRejected::NotCaughtUp { id: 2 }));
+        assert_eq!(
+            group.change(1, promote, force),
+            Err(ChangeRejected::NotCaughtUp { id: 2 })
+        );
     }
     group.isolated.clear();
     group.tick(30);
     group.commit_change(1, promote);
-    assert_eq!(group.change(1, promote, false), Err(ChangeRejected::AlreadyVoter { id: 2 }));
-    assert_eq!(group.change(1, add(2), false), Err(ChangeRejected::AlreadyMember { id: 2 }));
+    assert_eq!(
+        group.change(1, promote, false),
+        Err(ChangeRejected::AlreadyVoter { id: 2 })
+    );
+    assert_eq!(
+        group.change(1, add(2), false),
+        Err(ChangeRejected::AlreadyMember { id: 2 })
+    );
 }
 
 #[test]
@@ -99,12 +138,17 @@ fn membership_change_is_rejected_on_follower_or_if_earlier_change_is_pending() {
     let follower = leader % 3 + 1;
     let refused = ChangeRejected::NotLeader { leader: Some(leader) };
     assert_eq!(group.change(follower, add(4), false), Err(refused));
-    group.change(leader, add(4), false).expect("input should be accepted");
+    group
+        .change(leader, add(4), false)
+        .expect("input should be accepted");
     assert_eq!(group.change(leader, add(5), false), Err(ChangeRejected::Pending));
     group.deliver();
     group.commit_change(leader, add(5));
     let own = MemberChange::Remove { id: leader };
-    assert_eq!(group.change(leader, own, true), Err(ChangeRejected::IsLeader { id: leader }));
+    assert_eq!(
+        group.change(leader, own, true),
+        Err(ChangeRejected::IsLeader { id: leader })
+    );
 }
 
 #[test]
@@ -119,14 +163,20 @@ fn removal_that_would_lose_quorum_is_rejected() {
     assert_eq!(group.change(leader, remove, false), Err(refused));
     group.commit_change(leader, MemberChange::Remove { id: dead });
     assert_eq!(voters(&mut group, leader).len(), 2);
-    assert_eq!(group.change(leader, add(dead), true), Err(ChangeRejected::IdReused { id: dead }));
+    assert_eq!(
+        group.change(leader, add(dead), true),
+        Err(ChangeRejected::IdReused { id: dead })
+    );
     group.isolated.insert(other);
     group.tick(9);
     group.isolated.remove(&other);
     group.tick(5);
     group.commit_change(leader, remove);
     let last = MemberChange::Remove { id: leader };
-    assert_eq!(group.change(leader, last, true), Err(ChangeRejected::LastVoter { id: leader }));
+    assert_eq!(
+        group.change(leader, last, true),
+        Err(ChangeRejected::LastVoter { id: leader })
+    );
 }
 
 #[test]
@@ -169,7 +219,13 @@ fn forced_removal_skips_quorum_check() {
     group.deliver();
     // Check that the member removal has not completed. Leaving Raft's joint configuration needs an acknowledgement from
     // both remaining voters, and one of them is down.
-    assert!(!group.member(leader).seen.changes.contains(&(id, ChangeOutcome::Applied)));
+    assert!(
+        !group
+            .member(leader)
+            .seen
+            .changes
+            .contains(&(id, ChangeOutcome::Applied))
+    );
     group.isolated.clear();
     group.tick(60);
     let next = group.elect();
@@ -182,8 +238,18 @@ fn former_leader_can_be_removed_after_leadership_transfer() {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
     let old = group.elect();
     group.commit(old, &put(1));
-    let target = group.member(old).replica().node().transfer_target().expect("an active peer should exist");
-    group.member(old).driver.replica_mut().step(Input::Transfer(target)).expect("input should be accepted");
+    let target = group
+        .member(old)
+        .replica()
+        .node()
+        .transfer_target()
+        .expect("an active peer should exist");
+    group
+        .member(old)
+        .driver
+        .replica_mut()
+        .step(Input::Transfer(target))
+        .expect("input should be accepted");
     group.deliver();
     assert!(
         group.member(target).replica().is_leader(),
@@ -203,17 +269,28 @@ fn leader_steps_down_when_removed() {
     let mut group = Group::new(&[1, 2, 3], ReplicaConfig::default());
     let first = group.elect();
     let second = first % 3 + 1;
-    group.change(first, MemberChange::Remove { id: second }, false).expect("input should be accepted");
+    group
+        .change(first, MemberChange::Remove { id: second }, false)
+        .expect("input should be accepted");
     // Deliver only two messages. The followers then store the log entry that removes member `second`, but do not learn
     // that the entry is committed. Next, make member `second` start an election.
     group.deliver_some(2);
-    group.member(second).driver.replica_mut().step(Input::Campaign).expect("input should be accepted");
+    group
+        .member(second)
+        .driver
+        .replica_mut()
+        .step(Input::Campaign)
+        .expect("input should be accepted");
     group.isolated.insert(first);
     group.tick(60);
     group.isolated.clear();
     let leader = group.elect();
     group.tick(60);
-    let leader = if group.member(leader).replica().is_leader() { leader } else { group.elect() };
+    let leader = if group.member(leader).replica().is_leader() {
+        leader
+    } else {
+        group.elect()
+    };
     assert_ne!(leader, second);
     assert!(!voters(&mut group, leader).contains(&second));
     assert!(!group.member(second).replica().is_leader());
@@ -224,9 +301,16 @@ fn leader_steps_down_when_removed() {
 fn assert_settled(group: &mut Group, number: u128, case: &str) {
     let leader = group.elect();
     group.tick(40);
-    let leader = if group.member(leader).replica().is_leader() { leader } else { group.elect() };
+    let leader = if group.member(leader).replica().is_leader() {
+        leader
+    } else {
+        group.elect()
+    };
     let members = group.member(leader).replica().members().clone();
-    assert!(!members.is_joint(), "{case}: the group is stuck in a joint configuration");
+    assert!(
+        !members.is_joint(),
+        "{case}: the group is stuck in a joint configuration"
+    );
     group.commit(leader, &put(number));
     group.tick(20);
     for id in members.voters() {
@@ -243,7 +327,10 @@ fn group_recovers_from_leader_crash_during_membership_change() {
         for crash in 0..30 {
             for stays_away in [false, true] {
                 let case = format!("{name}, crash after {crash} messages, away: {stays_away}");
-                let settings = ReplicaConfig { seed: crash, ..small_logs() };
+                let settings = ReplicaConfig {
+                    seed: crash,
+                    ..small_logs()
+                };
                 let mut group = Group::new(&[1, 2, 3], settings);
                 let leader = group.elect();
                 start_joiner(&mut group, 4);
@@ -260,7 +347,9 @@ fn group_recovers_from_leader_crash_during_membership_change() {
                 } else {
                     MemberChange::Remove { id: removed }
                 };
-                group.change(leader, change, false).expect("input should be accepted");
+                group
+                    .change(leader, change, false)
+                    .expect("input should be accepted");
                 group.deliver_some(usize::try_from(crash).expect("value should fit the integer type"));
                 let mut dead = group.members.remove(&leader).expect("member should exist");
                 if !stays_away {

@@ -2,8 +2,9 @@
 //! Acknowledged writes must survive, and the interrupted write must be atomic.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use redb::StorageBackend;
 
@@ -42,7 +43,9 @@ impl DiskContents {
     fn after_power_cut(&self, seed: u64) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         let sectors = self.unsynced.iter().flat_map(|(at, data)| {
-            data.chunks(SECTOR).enumerate().map(move |(number, sector)| (at + number * SECTOR, sector))
+            data.chunks(SECTOR)
+                .enumerate()
+                .map(move |(number, sector)| (at + number * SECTOR, sector))
         });
         // Pick the percentage (0 to 100) of unsynced disk sectors that survive the simulated power loss.
         let share = splitmix64(seed) % 101;
@@ -57,7 +60,7 @@ impl DiskContents {
 
 impl PowerLossBackend {
     fn lock(&self) -> MutexGuard<'_, DiskContents> {
-        self.0.lock().expect("lock should not be poisoned")
+        self.0.lock()
     }
 }
 
@@ -69,7 +72,12 @@ impl StorageBackend for PowerLossBackend {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let start = usize::try_from(offset).expect("value should fit the integer type");
         let (contents, end) = (self.lock(), start + out.len());
-        out.copy_from_slice(contents.durable.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(
+            contents
+                .durable
+                .get(start..end)
+                .ok_or(io::ErrorKind::UnexpectedEof)?,
+        );
         for (at, data) in &contents.unsynced {
             let (from, to) = (start.max(*at), end.min(at + data.len()));
             if from < to {
@@ -82,7 +90,10 @@ impl StorageBackend for PowerLossBackend {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut contents = self.lock();
         contents.sync();
-        contents.durable.resize(usize::try_from(len).expect("value should fit the integer type"), 0);
+        contents.durable.resize(
+            usize::try_from(len).expect("value should fit the integer type"),
+            0,
+        );
         Ok(())
     }
 
@@ -98,9 +109,10 @@ impl StorageBackend for PowerLossBackend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.lock()
-            .unsynced
-            .push((usize::try_from(offset).expect("value should fit the integer type"), data.to_vec()));
+        self.lock().unsynced.push((
+            usize::try_from(offset).expect("value should fit the integer type"),
+            data.to_vec(),
+        ));
         Ok(())
     }
 }
@@ -123,12 +135,32 @@ fn write(number: u64, seed: u64) -> WriteBatch {
     let limit = 4_000 + HEADER_BYTES as u64 / 2;
     let bytes =
         usize::try_from(splitmix64(seed ^ number) % limit).expect("value should fit the integer type");
-    let entry = Entry { index, term, data: vec![number.to_le_bytes()[0]; bytes].into(), ..Entry::default() };
-    let hard_state = Some(HardState { term, vote: 1, commit: index - 1, ..HardState::default() });
-    let mut write = WriteBatch { entries: vec![entry], hard_state, ..WriteBatch::default() };
+    let entry = Entry {
+        index,
+        term,
+        data: vec![number.to_le_bytes()[0]; bytes].into(),
+        ..Entry::default()
+    };
+    let hard_state = Some(HardState {
+        term,
+        vote: 1,
+        commit: index - 1,
+        ..HardState::default()
+    });
+    let mut write = WriteBatch {
+        entries: vec![entry],
+        hard_state,
+        ..WriteBatch::default()
+    };
     if number % 7 == 6 {
-        let mut snapshot = Snapshot { data: vec![9; bytes * 3].into(), ..Snapshot::default() };
-        let at = LogPosition { index: index - 2, term: 1 + (number - 2) / 10 };
+        let mut snapshot = Snapshot {
+            data: vec![9; bytes * 3].into(),
+            ..Snapshot::default()
+        };
+        let at = LogPosition {
+            index: index - 2,
+            term: 1 + (number - 2) / 10,
+        };
         (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = (at.index, at.term);
         snapshot.mut_metadata().mut_conf_state().set_voters(vec![1]);
         (write.snapshot, write.compact) = (Some(snapshot), Some(Compact::UpTo(at)));
@@ -152,16 +184,25 @@ fn write_until_power_loss(seed: u64) -> (PersistentState, PersistentState, Vec<u
     for number in 0.. {
         let write = write(number, seed);
         let acknowledged = model.crash();
-        model.append(&write).and_then(|()| model.sync()).expect("in-memory I/O should succeed");
+        model
+            .append(&write)
+            .and_then(|()| model.sync())
+            .expect("in-memory I/O should succeed");
         if disk.append(&write).and_then(|()| disk.sync()).is_err() {
             let left = backend.lock().after_power_cut(seed);
             return (acknowledged, model.crash(), left);
         }
         if number == 8 {
-            disk.reencrypt(&rotating_keys()).expect("a key ring with both keys should be accepted");
+            disk.reencrypt(&rotating_keys())
+                .expect("a key ring with both keys should be accepted");
         }
-        let maintenance =
-            disk.reencrypt_some().and_then(|_| if number % 5 == 0 { disk.sync_deferred() } else { Ok(()) });
+        let maintenance = disk.reencrypt_some().and_then(|_| {
+            if number % 5 == 0 {
+                disk.sync_deferred()
+            } else {
+                Ok(())
+            }
+        });
         if maintenance.is_err() {
             let left = backend.lock().after_power_cut(seed);
             return (model.crash(), model.crash(), left);
@@ -173,7 +214,11 @@ fn write_until_power_loss(seed: u64) -> (PersistentState, PersistentState, Vec<u
 #[test]
 fn synced_writes_survive_power_loss_and_interrupted_write_is_atomic() {
     let (mut kept, mut cut) = (0, 0);
-    let seeds = if std::env::var_os("MESH_LONG").is_some() { 400 } else { 100 };
+    let seeds = if std::env::var_os("MESH_LONG").is_some() {
+        400
+    } else {
+        100
+    };
     for seed in 0..seeds {
         let (acknowledged, in_flight, left) = write_until_power_loss(seed);
         let backend = PowerLossBackend::default();

@@ -62,14 +62,23 @@ pub fn split(message: &Message, transfer: u64) -> Result<impl Iterator<Item = Ve
     if size > MAX_WHOLE_BYTES as u64 {
         return Err(ChunkError::TooLarge { bytes: size });
     }
-    let whole = message
-        .write_to_bytes()
-        .map_err(|error| ChunkError::Malformed { bytes: 0, reason: error.to_string() })?;
+    let whole = message.write_to_bytes().map_err(|error| ChunkError::Malformed {
+        bytes: 0,
+        reason: error.to_string(),
+    })?;
     let digest: [u8; 32] = Sha256::digest(&whole).into();
     let mut at = 0;
     Ok(std::iter::from_fn(move || {
-        let bytes = whole.get(at..whole.len().min(at + CHUNK_BYTES)).filter(|bytes| !bytes.is_empty())?;
-        let chunk = Chunk { transfer, at: at as u64, whole: whole.len() as u64, digest, bytes };
+        let bytes = whole
+            .get(at..whole.len().min(at + CHUNK_BYTES))
+            .filter(|bytes| !bytes.is_empty())?;
+        let chunk = Chunk {
+            transfer,
+            at: at as u64,
+            whole: whole.len() as u64,
+            digest,
+            bytes,
+        };
         at += bytes.len();
         Some(mesh_encoding::encode(&chunk))
     }))
@@ -96,12 +105,20 @@ impl ChunkAssembler {
     }
 
     fn assemble(&mut self, chunk: &[u8]) -> Result<Option<Message>, ChunkError> {
-        let malformed = |reason: String| ChunkError::Malformed { bytes: chunk.len(), reason };
+        let malformed = |reason: String| ChunkError::Malformed {
+            bytes: chunk.len(),
+            reason,
+        };
         if chunk.len() > CHUNK_BYTES + OVERHEAD {
             return Err(malformed("the chunk exceeds the size limit".to_owned()));
         }
-        let Chunk { transfer, at, whole, digest, bytes } =
-            mesh_encoding::decode(chunk).map_err(|error| malformed(error.to_string()))?;
+        let Chunk {
+            transfer,
+            at,
+            whole,
+            digest,
+            bytes,
+        } = mesh_encoding::decode(chunk).map_err(|error| malformed(error.to_string()))?;
         if whole > MAX_WHOLE_BYTES as u64 {
             return Err(ChunkError::TooLarge { bytes: whole });
         }
@@ -122,7 +139,9 @@ impl ChunkAssembler {
         if size != whole || found != digest {
             return Err(ChunkError::Changed { bytes: size });
         }
-        Message::parse_from_bytes(&self.bytes).map(Some).map_err(|error| malformed(error.to_string()))
+        Message::parse_from_bytes(&self.bytes)
+            .map(Some)
+            .map_err(|error| malformed(error.to_string()))
     }
 }
 
@@ -131,18 +150,29 @@ mod tests {
     use super::*;
 
     fn message(bytes: usize) -> Message {
-        let mut message = Message { to: 2, from: 1, term: 3, ..Message::default() };
+        let mut message = Message {
+            to: 2,
+            from: 1,
+            term: 3,
+            ..Message::default()
+        };
         message.set_msg_type(raft::eraftpb::MessageType::MsgSnapshot);
         message.mut_snapshot().data = vec![7; bytes].into();
         message
     }
 
     fn chunks(bytes: usize, transfer: u64) -> Vec<Vec<u8>> {
-        split(&message(bytes), transfer).expect("message should be within the size limit").collect()
+        split(&message(bytes), transfer)
+            .expect("message should be within the size limit")
+            .collect()
     }
 
     fn gather(assembler: &mut ChunkAssembler, chunks: &[Vec<u8>]) -> Result<Option<Message>, ChunkError> {
-        chunks.iter().map(|chunk| assembler.push(chunk)).last().expect("at least one chunk should exist")
+        chunks
+            .iter()
+            .map(|chunk| assembler.push(chunk))
+            .last()
+            .expect("at least one chunk should exist")
     }
 
     #[test]
@@ -151,7 +181,10 @@ mod tests {
             let chunks = chunks(bytes, 1);
             assert!(chunks.iter().all(|chunk| chunk.len() <= CHUNK_BYTES + OVERHEAD));
             assert_eq!(chunks.len(), bytes / CHUNK_BYTES + 1);
-            assert_eq!(gather(&mut ChunkAssembler::default(), &chunks), Ok(Some(message(bytes))));
+            assert_eq!(
+                gather(&mut ChunkAssembler::default(), &chunks),
+                Ok(Some(message(bytes)))
+            );
         }
     }
 
@@ -160,10 +193,19 @@ mod tests {
         let (first, second) = (chunks(3 * CHUNK_BYTES, 1), chunks(2 * CHUNK_BYTES, 2));
         let mut assembler = ChunkAssembler::default();
         assert_eq!(gather(&mut assembler, &first[..2]), Ok(None));
-        assert_eq!(gather(&mut assembler, &second), Ok(Some(message(2 * CHUNK_BYTES))));
+        assert_eq!(
+            gather(&mut assembler, &second),
+            Ok(Some(message(2 * CHUNK_BYTES)))
+        );
         assert_eq!(assembler.push(&first[0]), Ok(None));
-        assert!(matches!(assembler.push(&second[1]), Err(ChunkError::OutOfOrder { .. })));
-        assert!(matches!(assembler.push(&first[1]), Err(ChunkError::OutOfOrder { wanted: 0, .. })));
+        assert!(matches!(
+            assembler.push(&second[1]),
+            Err(ChunkError::OutOfOrder { .. })
+        ));
+        assert!(matches!(
+            assembler.push(&first[1]),
+            Err(ChunkError::OutOfOrder { wanted: 0, .. })
+        ));
         assert_eq!(assembler.push(&first[0]), Ok(None));
         assert!(
             matches!(assembler.push(&first[2]), Err(ChunkError::OutOfOrder { .. })),
@@ -178,8 +220,10 @@ mod tests {
             let mut changed = chunks.clone();
             changed[place][byte] ^= 4;
             let mut assembler = ChunkAssembler::default();
-            let arrived =
-                changed.iter().map(|chunk| assembler.push(chunk)).any(|result| matches!(result, Ok(Some(_))));
+            let arrived = changed
+                .iter()
+                .map(|chunk| assembler.push(chunk))
+                .any(|result| matches!(result, Ok(Some(_))));
             assert!(!arrived, "chunk {place}, byte {byte}");
         }
     }
@@ -187,11 +231,26 @@ mod tests {
     #[test]
     fn assembler_rejects_malformed_and_oversized_chunks() {
         let mut assembler = ChunkAssembler::default();
-        assert!(matches!(assembler.push(&[0xff; 9]), Err(ChunkError::Malformed { .. })));
+        assert!(matches!(
+            assembler.push(&[0xff; 9]),
+            Err(ChunkError::Malformed { .. })
+        ));
         let large = vec![0; CHUNK_BYTES + OVERHEAD + 1];
-        assert!(matches!(assembler.push(&large), Err(ChunkError::Malformed { .. })));
-        let chunk = Chunk { transfer: 1, at: 0, whole: u64::MAX, digest: [0; 32], bytes: &[1] };
+        assert!(matches!(
+            assembler.push(&large),
+            Err(ChunkError::Malformed { .. })
+        ));
+        let chunk = Chunk {
+            transfer: 1,
+            at: 0,
+            whole: u64::MAX,
+            digest: [0; 32],
+            bytes: &[1],
+        };
         let chunk = mesh_encoding::encode(&chunk);
-        assert_eq!(assembler.push(&chunk), Err(ChunkError::TooLarge { bytes: u64::MAX }));
+        assert_eq!(
+            assembler.push(&chunk),
+            Err(ChunkError::TooLarge { bytes: u64::MAX })
+        );
     }
 }

@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 
 /// A client, identified by its IP address or node ID. Each connection counts against the quota of one party.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +123,10 @@ pub struct Slots {
 impl Slots {
     /// Creates a quota of `limit` connections in total, with no lower limit per client.
     pub fn with_single_limit(limit: usize) -> Self {
-        Self { single_limit: Some(limit), ..Self::default() }
+        Self {
+            single_limit: Some(limit),
+            ..Self::default()
+        }
     }
 
     /// Records a new connection from `party`. Returns the new connection's ID, and the ID of an older connection to
@@ -143,7 +146,9 @@ impl Slots {
 
     /// Removes connection `id`, so that it no longer counts against a quota.
     pub fn close(&mut self, id: SlotId) {
-        let Some(party) = self.parties.remove(&id) else { return };
+        let Some(party) = self.parties.remove(&id) else {
+            return;
+        };
         if let Some(slot_ids) = self.by_party.get_mut(&party) {
             slot_ids.remove(&id);
             if slot_ids.is_empty() {
@@ -170,16 +175,24 @@ impl Slots {
     /// that prefix, the client with the most connections loses its oldest one. A connection flood therefore evicts
     /// connections from its own prefix first.
     fn victim(&self, party: Party) -> Option<SlotId> {
-        let (limit, shared_limit) =
-            self.single_limit.map_or((party.limit(), party.shared_limit()), |it| (it, it));
-        let own = self.by_party.get(&party).filter(|slot_ids| slot_ids.len() >= limit);
+        let (limit, shared_limit) = self
+            .single_limit
+            .map_or((party.limit(), party.shared_limit()), |it| (it, it));
+        let own = self
+            .by_party
+            .get(&party)
+            .filter(|slot_ids| slot_ids.len() >= limit);
         if let Some(own) = own {
             return own.first().copied();
         }
         if shared_limit == usize::MAX {
             return None;
         }
-        let alike = || self.by_party.iter().filter(|(other, _)| other.is_same_kind(party));
+        let alike = || {
+            self.by_party
+                .iter()
+                .filter(|(other, _)| other.is_same_kind(party))
+        };
         let mut networks: BTreeMap<Party, usize> = BTreeMap::new();
         for (other, slot_ids) in alike() {
             *networks.entry(other.network()).or_default() += slot_ids.len();
@@ -188,8 +201,9 @@ impl Slots {
             return None;
         }
         let (fullest, _) = networks.into_iter().max_by_key(|(_, count)| *count)?;
-        let neighbours =
-            alike().filter(|(other, _)| other.network() == fullest).map(|(_, slot_ids)| slot_ids);
+        let neighbours = alike()
+            .filter(|(other, _)| other.network() == fullest)
+            .map(|(_, slot_ids)| slot_ids);
         let largest =
             neighbours.max_by_key(|slot_ids| (slot_ids.len(), Reverse(slot_ids.first().copied())))?;
         largest.first().copied()
@@ -213,8 +227,14 @@ mod tests {
     #[test]
     fn oldest_connections_are_closed_if_address_outside_cluster_opens_too_many() {
         let mut slots = Slots::default();
-        assert_eq!(open(&mut slots, Party::at(addr(1), false), 2_000).len(), 2_000 - MAX_PER_UNKNOWN_ADDRESS);
-        assert_eq!(slots.parties.keys().next(), Some(&(2_000 - MAX_PER_UNKNOWN_ADDRESS as u64)));
+        assert_eq!(
+            open(&mut slots, Party::at(addr(1), false), 2_000).len(),
+            2_000 - MAX_PER_UNKNOWN_ADDRESS
+        );
+        assert_eq!(
+            slots.parties.keys().next(),
+            Some(&(2_000 - MAX_PER_UNKNOWN_ADDRESS as u64))
+        );
     }
 
     #[test]
@@ -225,7 +245,10 @@ mod tests {
             .flat_map(|last| open(&mut slots, Party::at(addr(last), false), MAX_PER_UNKNOWN_ADDRESS))
             .collect();
         assert_eq!(slots.parties.len(), MAX_UNKNOWN_TOTAL);
-        assert!(!gone.contains(&joiner), "a client with a single connection should keep it");
+        assert!(
+            !gone.contains(&joiner),
+            "a client with a single connection should keep it"
+        );
     }
 
     #[test]
@@ -243,7 +266,9 @@ mod tests {
     #[test]
     fn unknown_clients_cannot_evict_known_nodes() {
         let mut slots = Slots::default();
-        let agents: Vec<_> = (1..=100).map(|last| slots.open(Party::at(addr(last), true)).0).collect();
+        let agents: Vec<_> = (1..=100)
+            .map(|last| slots.open(Party::at(addr(last), true)).0)
+            .collect();
         let node = Party::Worker(NodeId::from_bits(7));
         assert_eq!(slots.assign(agents[0], node), None);
         for last in 101..=250 {
@@ -254,7 +279,11 @@ mod tests {
         for agent in &agents {
             slots.close(*agent);
         }
-        assert_eq!(slots.parties.len(), MAX_UNKNOWN_TOTAL, "closed connections should not be counted");
+        assert_eq!(
+            slots.parties.len(),
+            MAX_UNKNOWN_TOTAL,
+            "closed connections should not be counted"
+        );
     }
 
     #[test]
@@ -270,7 +299,10 @@ mod tests {
     #[test]
     fn node_that_exceeds_connection_limit_does_not_evict_other_nodes() {
         let mut slots = Slots::default();
-        let (first, second) = (Party::Worker(NodeId::from_bits(1)), Party::Manager(NodeId::from_bits(2)));
+        let (first, second) = (
+            Party::Worker(NodeId::from_bits(1)),
+            Party::Manager(NodeId::from_bits(2)),
+        );
         let (other, _) = slots.open(second);
         let gone = open(&mut slots, first, MAX_PER_WORKER + 10);
         assert_eq!(gone.len(), 10);

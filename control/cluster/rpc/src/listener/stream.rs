@@ -4,8 +4,8 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use mesh_core::spec::Role;
-use mesh_process::limits::Resource;
+use mesh_model::spec::Role;
+use mesh_process::limits::{Owner, Resource};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Join, ReadBuf, Take};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -38,7 +38,9 @@ pub type LimitedStream = TlsStream<Join<Take<OwnedReadHalf>, OwnedWriteHalf>>;
 /// Performs the TLS handshake with a client that is not authenticated yet. Fails if the handshake fails.
 pub async fn accept_limited(acceptor: &TlsAcceptor, stream: TcpStream) -> io::Result<LimitedStream> {
     let (reader, writer) = stream.into_split();
-    acceptor.accept(tokio::io::join(reader.take(ANONYMOUS_BYTES_MAX), writer)).await
+    acceptor
+        .accept(tokio::io::join(reader.take(ANONYMOUS_BYTES_MAX), writer))
+        .await
 }
 
 /// Lets a client that has been authenticated send any number of bytes.
@@ -78,13 +80,20 @@ impl NodeStream {
     /// from that client. A check on reads alone would then never run.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.stream.get_ref().0.reader().limit() == 0 {
-            BYTES.reached(format_args!("client {}", self.peer.addr.ip()));
+            BYTES.reached(Owner::client(self.peer.addr.ip()));
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        let late = self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(context).is_ready());
+        let late = self
+            .deadline
+            .as_mut()
+            .is_some_and(|deadline| deadline.as_mut().poll(context).is_ready());
         let is_over =
             late || self.slot.evicted.is_cancelled() || self.evicted.as_mut().poll(context).is_ready();
-        if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        if is_over {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -109,7 +118,11 @@ impl AsyncRead for NodeStream {
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if self.peer.identity.is_none_or(|identity| identity.role != Role::Manager) {
+        if self
+            .peer
+            .identity
+            .is_none_or(|identity| identity.role != Role::Manager)
+        {
             self.received += buffer.filled().len() - before;
         }
         Poll::Ready(Ok(()))

@@ -1,8 +1,8 @@
 //! Tests the limits for unauthenticated and unresponsive clients.
 
-use mesh_core::spec::Role;
 use mesh_identity::ReloadableTls;
 use mesh_identity::tls::{joiner_config, server_name};
+use mesh_model::spec::Role;
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
@@ -17,7 +17,13 @@ async fn endpoint() -> (SocketAddr, ReloadableTls) {
     let addr = listener.local_addr().unwrap();
     let is_node: IsNodeAddress = Arc::new(|_| false);
     let config = tls.server_config().unwrap();
-    tokio::spawn(serve(listener, config, is_node, Routes::default(), CancellationToken::new()));
+    tokio::spawn(serve(
+        listener,
+        config,
+        is_node,
+        Routes::default(),
+        CancellationToken::new(),
+    ));
     (addr, tls)
 }
 
@@ -32,10 +38,15 @@ async fn lifetime(mut stream: impl AsyncReadExt + Unpin, begun: Instant) -> Dura
 async fn lifetime_of_silent(addr: SocketAddr, tls: ClientConfig) -> Duration {
     let begun = Instant::now();
     let tcp = TcpStream::connect(addr).await.unwrap();
-    let mut silent =
-        TlsConnector::from(Arc::new(tls)).connect(server_name(Role::Manager), tcp).await.unwrap();
+    let mut silent = TlsConnector::from(Arc::new(tls))
+        .connect(server_name(Role::Manager), tcp)
+        .await
+        .unwrap();
     // The HTTP/2 connection preface and an empty SETTINGS frame (RFC 9113, section 3.4).
-    silent.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    silent
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+        .await
+        .unwrap();
     lifetime(silent, begun).await
 }
 
@@ -54,10 +65,15 @@ async fn unauthenticated_connections_time_out() {
 #[tokio::test(start_paused = true)]
 async fn node_that_ignores_pings_is_disconnected() {
     let (addr, tls) = endpoint().await;
-    let gone =
-        tokio::time::timeout(Duration::from_mins(10), lifetime_of_silent(addr, tls.client_config().unwrap()));
+    let gone = tokio::time::timeout(
+        Duration::from_mins(10),
+        lifetime_of_silent(addr, tls.client_config().unwrap()),
+    );
     let gone = gone.await.expect("the server should close the connection");
-    assert!(gone <= KEEP_ALIVE + KEEP_ALIVE_TIMEOUT + Duration::from_secs(1), "{gone:?}");
+    assert!(
+        gone <= KEEP_ALIVE + KEEP_ALIVE_TIMEOUT + Duration::from_secs(1),
+        "{gone:?}"
+    );
 }
 
 #[tokio::test]
@@ -65,13 +81,17 @@ async fn only_unauthenticated_clients_have_byte_limit() {
     let (addr, tls) = endpoint().await;
     let anonymous = joiner_config(tls.trusted().join_token_root(), None).unwrap();
     // The preface and settings, 160 KiB of frames of an unknown type, and a ping.
-    let ignored = [&b"\0\x40\0\xf0\0\0\0\0\0"[..], &[0; 16 << 10]].concat().repeat(10);
+    let ignored = [&b"\0\x40\0\xf0\0\0\0\0\0"[..], &[0; 16 << 10]]
+        .concat()
+        .repeat(10);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let sent = [&preface[..], &ignored, b"\0\0\x08\x06\0\0\0\0\0pingpong"].concat();
     for (config, is_served) in [(anonymous, false), (tls.client_config().unwrap(), true)] {
         let tcp = TcpStream::connect(addr).await.unwrap();
-        let mut stream =
-            TlsConnector::from(Arc::new(config)).connect(server_name(Role::Manager), tcp).await.unwrap();
+        let mut stream = TlsConnector::from(Arc::new(config))
+            .connect(server_name(Role::Manager), tcp)
+            .await
+            .unwrap();
         let ping = async {
             stream.write_all(&sent).await?;
             stream.flush().await?;

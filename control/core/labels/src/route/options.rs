@@ -143,8 +143,14 @@ crate::labels!(RouteOptions for Service {
 });
 
 fn optional<T>(value: Value, parse: fn(Value) -> Result<T, ValueError>) -> Result<Option<T>, ValueError> {
-    value.parse_as("option", "at most 4096 bytes", |text| (text.len() <= VALUE_MAX).then_some(()))?;
-    if value.text == OFF { Ok(None) } else { parse(value).map(Some) }
+    value.parse_as("option", "at most 4096 bytes", |text| {
+        (text.len() <= VALUE_MAX).then_some(())
+    })?;
+    if value.text == OFF {
+        Ok(None)
+    } else {
+        parse(value).map(Some)
+    }
 }
 
 impl RouteOptions {

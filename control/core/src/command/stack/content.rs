@@ -4,14 +4,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mesh_model::content::{ContentSpec, split_version};
+use mesh_model::id::Id;
+use mesh_model::label::STACK;
+use mesh_model::object::Revision;
+use mesh_model::spec::ServiceSpec;
+
 use super::{Deployment, deployer};
 use crate::command::content::{create_content, remove_content, update_content};
-use crate::content::{ContentSpec, split_version};
-use crate::id::Id;
-use crate::label::STACK;
-use crate::object::Revision;
-use crate::refusal::Refusal;
-use crate::spec::ServiceSpec;
+use crate::command::refusal::Refusal;
 use crate::store::{ContentKind, Store};
 
 /// The version of a secret or config that has the requested data.
@@ -51,18 +52,28 @@ impl Deployment<'_> {
                         self.add(transaction)?;
                     }
                     self.declared.insert(K::key(found.id));
-                    return Ok(ContentVersion { name, is_new: false, changes_labels });
+                    return Ok(ContentVersion {
+                        name,
+                        is_new: false,
+                        changes_labels,
+                    });
                 }
             }
         }
         if let Some(newest) = versions.keys().next_back() {
             let name = format!("{}.v{}", spec.name, u64::from(*newest) + 1);
-            spec.name = name.parse().map_err(|error| Refusal::invalid("name", format!("{name}: {error}")))?;
+            spec.name = name
+                .parse()
+                .map_err(|error| Refusal::invalid("name", format!("{name}: {error}")))?;
         }
         let name = spec.name.to_string();
         let (id, transaction) = create_content::<K>(&store, spec, self.now, self.entropy)?;
         self.declared.insert(K::key(id));
-        self.add(transaction).map(|()| ContentVersion { name, is_new: true, changes_labels: false })
+        self.add(transaction).map(|()| ContentVersion {
+            name,
+            is_new: true,
+            changes_labels: false,
+        })
     }
 
     /// Removes the versions that only the `forgotten` revisions have needed. A secret's newest version stays, because
@@ -73,7 +84,10 @@ impl Deployment<'_> {
     ) -> Result<(), Refusal> {
         let store = self.store().clone();
         let table = K::table(&store);
-        let specs = forgotten.iter().flat_map(|it| &it.members).map(|member| &member.spec);
+        let specs = forgotten
+            .iter()
+            .flat_map(|it| &it.members)
+            .map(|member| &member.spec);
         let mut obsolete: BTreeSet<_> = specs.flat_map(|spec| used_by::<K>(&store, spec)).collect();
         obsolete.retain(|id| !self.declared.contains(&K::key(*id)) && table.users(*id).next().is_none());
         for found in obsolete.into_iter().filter_map(|id| table.get(id)) {
@@ -81,7 +95,9 @@ impl Deployment<'_> {
             let is_replaceable = K::READABLE || table.versions(base).keys().any(|other| *other > number);
             if found.spec.labels.get(STACK) == Some(&self.options.stack)
                 && is_replaceable
-                && !store.restorable_specs().any(|spec| used_by(&store, spec).any(|id| id == found.id))
+                && !store
+                    .restorable_specs()
+                    .any(|spec| used_by(&store, spec).any(|id| id == found.id))
                 && let Ok(transaction) = remove_content(&store, found.id, self.now)
             {
                 self.add(transaction)?;
@@ -93,5 +109,7 @@ impl Deployment<'_> {
 }
 
 fn used_by<K: ContentKind>(store: &Store, spec: &ServiceSpec) -> impl Iterator<Item = Id<K>> {
-    K::references(&spec.task).map(|(id, _)| id).chain(K::table(store).of_routes(spec))
+    K::references(&spec.task)
+        .map(|(id, _)| id)
+        .chain(K::table(store).of_routes(spec))
 }

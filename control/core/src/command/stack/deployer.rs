@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use mesh_model::content::{Content, split_version};
+use mesh_model::id::{ConfigKind, SecretKind};
+use mesh_model::image::repository;
+use mesh_model::label::{IF_STATELESS, STACK, STACK_IMAGE};
+use mesh_model::object::{Member, Service};
+use mesh_model::spec::{ContainerSpec, Mount, MountSource, SecurityOptions, ServiceMode, ServiceSpec};
+
 use super::{Deployment, Problem, of_service};
+use crate::command::refusal::Refusal;
 use crate::command::validate;
-use crate::content::{Content, split_version};
-use crate::id::{ConfigKind, SecretKind};
-use crate::image::repository;
-use crate::label::{IF_STATELESS, STACK, STACK_IMAGE};
-use crate::object::{Member, Service};
-use crate::refusal::Refusal;
-use crate::spec::{ContainerSpec, Mount, MountSource, SecurityOptions, ServiceMode, ServiceSpec};
 use crate::store::{ContentKind, Key, Object, Store, Write};
 
 /// Number of replicas up to which a deployer may scale a service, unless a kept revision has more.
@@ -25,7 +26,9 @@ const HARMLESS_CAPABILITIES: &str =
     "CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETGID SETPCAP SETUID";
 
 fn refuse<T>(change: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal::NeedsAdmin { change: change.into() })
+    Err(Refusal::NeedsAdmin {
+        change: change.into(),
+    })
 }
 
 /// Returns the service `name`. Fails unless it belongs to `stack`, and `image` is from its repository.
@@ -35,7 +38,10 @@ pub fn own_service<'a>(
     name: &str,
     image: &str,
 ) -> Result<&'a Service, Refusal> {
-    match store.service_by_name(name).filter(|it| it.spec.stack() == Some(stack)) {
+    match store
+        .service_by_name(name)
+        .filter(|it| it.spec.stack() == Some(stack))
+    {
         None => refuse(format!("create service {name}")),
         Some(it) if repository(&it.spec.task.container.image) == repository(image) => Ok(it),
         Some(_) => refuse(format!("change the repository of the image of service {name}")),
@@ -49,14 +55,24 @@ pub fn check_reference<K: ContentKind>(service: &Service, name: &str) -> Result<
     if K::references(&service.spec.task).any(|(_, known)| split_version(known).0 == base) {
         return Ok(());
     }
-    refuse(format!("change the {}s of service {}", K::KIND, service.spec.name))
+    refuse(format!(
+        "change the {}s of service {}",
+        K::KIND,
+        service.spec.name
+    ))
 }
 
 /// Fails unless a deployer may give its service the spec of `member`. Call this before the commands for that service,
 /// whose refusals name the objects of other stacks that conflict with the spec.
 pub(super) fn check_member(deployment: &Deployment<'_>, member: &Member) -> Result<(), Refusal> {
     let (store, stack) = (deployment.before, deployment.options.stack.as_str());
-    let old = &own_service(store, stack, member.spec.name.as_str(), &member.spec.task.container.image)?.spec;
+    let old = &own_service(
+        store,
+        stack,
+        member.spec.name.as_str(),
+        &member.spec.task.container.image,
+    )?
+    .spec;
     let mut spec = member.applied_to(old);
     validate::service(&mut spec, Some(old), store.cluster_version())?;
     check_service(store, stack, &spec, &deployment.declared)
@@ -67,7 +83,9 @@ pub(super) fn check(deployment: &Deployment<'_>) -> Result<(), Problem> {
     let store = deployment.before;
     let stack = deployment.options.stack.as_str();
     for write in &deployment.plan.transaction.writes {
-        let Write::Put { object, .. } = write else { return Ok(refuse("remove a service")?) };
+        let Write::Put { object, .. } = write else {
+            return Ok(refuse("remove a service")?);
+        };
         match object {
             Object::Service(new) => {
                 check_service(store, stack, &new.spec, &deployment.declared)
@@ -78,7 +96,10 @@ pub(super) fn check(deployment: &Deployment<'_>) -> Result<(), Problem> {
             // The commands for a service also write its tasks and the records of its volumes.
             Object::Task(_) => {}
             Object::Volume(it)
-                if store.volume_owners(&it.name).values().any(|it| it.spec.stack() == Some(stack)) => {}
+                if store
+                    .volume_owners(&it.name)
+                    .values()
+                    .any(|it| it.spec.stack() == Some(stack)) => {}
             Object::Volume(it) => refuse(format!("use volume {}", it.name))?,
             Object::Network(it) => refuse(format!("create or change network {}", it.spec.name))?,
             other => refuse(format!("change {}", other.key()))?,
@@ -91,7 +112,9 @@ pub(super) fn check(deployment: &Deployment<'_>) -> Result<(), Problem> {
 pub(super) fn check_owner<K: ContentKind>(store: &Store, stack: &str, name: &str) -> Result<(), Refusal> {
     let versions = K::table(store).versions(name);
     if versions.is_empty()
-        || versions.values().any(|it| it.spec.labels.get(STACK).is_none_or(|it| it != stack))
+        || versions
+            .values()
+            .any(|it| it.spec.labels.get(STACK).is_none_or(|it| it != stack))
     {
         return refuse(format!("define {} {name}", K::KIND));
     }
@@ -103,18 +126,27 @@ fn check_version<K: ContentKind>(store: &Store, stack: &str, new: &Content<K>) -
     let table = K::table(store);
     let (base, _) = split_version(new.spec.name.as_str());
     let versions = table.versions(base);
-    let mut users =
-        versions.values().flat_map(|it| table.users(it.id)).filter_map(|id| store.service(id)).peekable();
+    let mut users = versions
+        .values()
+        .flat_map(|it| table.users(it.id))
+        .filter_map(|id| store.service(id))
+        .peekable();
     let mut of_routes = store.routed_services().flat_map(|it| table.of_routes(&it.spec));
     let is_own = users.peek().is_some()
         && users.all(|it| it.spec.stack() == Some(stack))
         && !of_routes.any(|id| versions.values().any(|it| it.id == id));
     if !is_own {
-        refuse(format!("change {} {base}, unless tasks of this stack are its only users", K::KIND))
+        refuse(format!(
+            "change {} {base}, unless tasks of this stack are its only users",
+            K::KIND
+        ))
     } else if table.get(new.id).is_some() || versions.values().all(|it| it.spec.labels != new.spec.labels) {
         refuse(format!("change the labels of {} {base}", K::KIND))
     } else if versions.len() >= VERSIONS_MAX {
-        refuse(format!("store more than {VERSIONS_MAX} versions of {} {base}", K::KIND))
+        refuse(format!(
+            "store more than {VERSIONS_MAX} versions of {} {base}",
+            K::KIND
+        ))
     } else {
         Ok(())
     }
@@ -128,9 +160,14 @@ fn check_service(
 ) -> Result<(), Refusal> {
     let name = &new.name;
     let old = &own_service(store, stack, name.as_str(), &new.task.container.image)?.spec;
-    let mut allowed = ServiceSpec { registry_login: new.registry_login.clone(), ..old.clone() };
+    let mut allowed = ServiceSpec {
+        registry_login: new.registry_login.clone(),
+        ..old.clone()
+    };
     if allowed != *new && reaches_node(&old.task.container) {
-        return refuse(format!("change service {name}, which has access to its node or an external volume"));
+        return refuse(format!(
+            "change service {name}, which has access to its node or an external volume"
+        ));
     }
     let from = &new.task.container;
     let to = &mut allowed.task.container;
@@ -156,15 +193,27 @@ fn check_service(
         }
     }
     allowed.task.force_update = new.task.force_update;
-    allowed.task.placement.platforms.clone_from(&new.task.placement.platforms);
+    allowed
+        .task
+        .placement
+        .platforms
+        .clone_from(&new.task.placement.platforms);
     allowed.update = new.update;
     allowed.rollback = new.rollback;
     for key in [STACK_IMAGE, IF_STATELESS] {
         allowed.labels.edit(|labels| drop(labels.remove(key)));
-        allowed.labels.extend(new.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+        allowed
+            .labels
+            .extend(new.labels.get(key).map(|value| (key.to_owned(), value.clone())));
     }
-    let known = store.revisions(stack).filter_map(|it| it.member(name.as_str())).map(|it| &it.spec);
-    let limit = known.chain([old]).filter_map(replicas).fold(REPLICAS_MAX, u32::max);
+    let known = store
+        .revisions(stack)
+        .filter_map(|it| it.member(name.as_str()))
+        .map(|it| &it.spec);
+    let limit = known
+        .chain([old])
+        .filter_map(replicas)
+        .fold(REPLICAS_MAX, u32::max);
     match replicas(new) {
         Some(count) if count > limit => {
             return refuse(format!("give service {name} more than {limit} replicas"));
@@ -175,12 +224,19 @@ fn check_service(
     if allowed == *new {
         Ok(())
     } else {
-        refuse(format!("change the {} of service {name}", difference(&allowed, new)))
+        refuse(format!(
+            "change the {} of service {name}",
+            difference(&allowed, new)
+        ))
     }
 }
 
 fn replicas(spec: &ServiceSpec) -> Option<u32> {
-    if let ServiceMode::Replicated { replicas } = spec.mode { Some(replicas) } else { None }
+    if let ServiceMode::Replicated { replicas } = spec.mode {
+        Some(replicas)
+    } else {
+        None
+    }
 }
 
 fn are_own_versions<K: ContentKind>(store: &Store, stack: &str, old: &str, new: &str) -> bool {
@@ -189,11 +245,16 @@ fn are_own_versions<K: ContentKind>(store: &Store, stack: &str, old: &str, new: 
 }
 
 /// Returns whether new code in the container could take over its node.
-fn reaches_node(ContainerSpec { options, .. }: &ContainerSpec) -> bool {
+fn reaches_node(container: &ContainerSpec) -> bool {
+    let options = &container.options;
     let is_of_node = |mount: &Mount| match &mount.source {
         MountSource::Bind { .. } => true,
         // The local driver can mount any directory or device. Only its node knows the options of an external volume.
-        MountSource::Volume { name: Some(_), labels, .. } if !labels.contains_key(STACK) => true,
+        MountSource::Volume {
+            name: Some(_),
+            labels,
+            ..
+        } if !labels.contains_key(STACK) => true,
         MountSource::Volume { driver_options, .. } => {
             let is_elsewhere = |kind: &String| ["tmpfs", "nfs", "nfs4", "cifs"].contains(&kind.as_str());
             driver_options.get("o").is_some_and(|it| it.contains("bind"))
@@ -202,14 +263,20 @@ fn reaches_node(ContainerSpec { options, .. }: &ContainerSpec) -> bool {
         }
         MountSource::Tmpfs { .. } => false,
     };
-    let is_default =
-        |name: &String| HARMLESS_CAPABILITIES.split(' ').any(|it| name.trim_start_matches("CAP_") == it);
+    let is_default = |name: &String| {
+        HARMLESS_CAPABILITIES
+            .split(' ')
+            .any(|it| name.trim_start_matches("CAP_") == it)
+    };
     options.host_network
         || options.privileged
+        || container.label_values().cloud_metadata
         || !options.devices.is_empty()
         || !options.capability_add.iter().all(is_default)
-        || SecurityOptions { no_new_privileges: false, ..options.security.clone() }
-            != SecurityOptions::default()
+        || SecurityOptions {
+            no_new_privileges: false,
+            ..options.security.clone()
+        } != SecurityOptions::default()
         || options.mounts.iter().any(is_of_node)
 }
 
@@ -218,7 +285,11 @@ fn difference(old: &ServiceSpec, new: &ServiceSpec) -> String {
     let [one, other] = [old, new].map(|spec| &spec.task.container);
     let label = [(&*old.labels, &*new.labels), (&one.labels, &other.labels)]
         .into_iter()
-        .find_map(|(old, new)| old.keys().chain(new.keys()).find(|key| old.get(*key) != new.get(*key)));
+        .find_map(|(old, new)| {
+            old.keys()
+                .chain(new.keys())
+                .find(|key| old.get(*key) != new.get(*key))
+        });
     let fields = [
         ("mounts", one.options.mounts != other.options.mounts),
         ("ports", old.endpoint != new.endpoint),
@@ -230,17 +301,34 @@ fn difference(old: &ServiceSpec, new: &ServiceSpec) -> String {
         ("user", one.user != other.user),
         ("secrets", one.secrets != other.secrets),
         ("configs", one.configs != other.configs),
-        ("added capabilities", one.options.capability_add != other.options.capability_add),
-        ("dropped capabilities", one.options.capability_drop != other.options.capability_drop),
+        (
+            "added capabilities",
+            one.options.capability_add != other.options.capability_add,
+        ),
+        (
+            "dropped capabilities",
+            one.options.capability_drop != other.options.capability_drop,
+        ),
         ("sysctls", one.options.sysctls != other.options.sysctls),
         ("ulimits", one.options.ulimits != other.options.ulimits),
         ("logging", one.options.log_driver != other.options.log_driver),
         ("host name", one.hostname != other.hostname),
         ("working directory", one.dir != other.dir),
-        ("DNS settings or extra hosts", one.dns != other.dns || one.hosts != other.hosts),
+        (
+            "DNS settings or extra hosts",
+            one.dns != other.dns || one.hosts != other.hosts,
+        ),
         ("stop signal", one.stop_signal != other.stop_signal),
-        ("stop grace period", one.stop_grace_period != other.stop_grace_period),
+        (
+            "stop grace period",
+            one.stop_grace_period != other.stop_grace_period,
+        ),
     ];
-    let field = fields.into_iter().find(|(_, differs)| *differs).map(|(name, _)| name.to_owned());
-    field.or(label.map(|key| format!("label {key}"))).unwrap_or_else(|| "container options".to_owned())
+    let field = fields
+        .into_iter()
+        .find(|(_, differs)| *differs)
+        .map(|(name, _)| name.to_owned());
+    field
+        .or(label.map(|key| format!("label {key}")))
+        .unwrap_or_else(|| "container options".to_owned())
 }

@@ -1,15 +1,16 @@
 //! Derives a new revision from an earlier one.
 
+use mesh_model::content::{content_path, split_version};
+use mesh_model::label::names_route_secret;
+use mesh_model::object::{Member, ObjectKind, Revision, Service, TaskState};
+use mesh_model::spec::{SecretReference, ServiceSpec};
+
 use super::{Deployment, Effect, Plan, Problem, of_service};
-use crate::command::content_references::path_of;
-use crate::content::split_version;
-use crate::label::names_route_secret;
-use crate::object::{Member, Revision, Service, TaskState};
-use crate::orchestrate::spec_change::check_references;
-use crate::refusal::Refusal;
-use crate::spec::{SecretReference, ServiceSpec};
-use crate::store::{ObjectKind, Store};
-use crate::{access, policy};
+use crate::command::refusal::Refusal;
+use crate::features::{access, policy};
+use crate::leader::orchestrate::spec_change::check_references;
+use crate::status::finished_replicas;
+use crate::store::Store;
 
 impl Deployment<'_> {
     /// Deploys the revision `to` again, or else the [parent](Revision::parent) of the current revision. The current
@@ -19,8 +20,10 @@ impl Deployment<'_> {
     /// fails if the kept restrictions are all that the rollback would have changed.
     pub fn roll_back(mut self, to: Option<u32>) -> Result<Plan, Problem> {
         let stack = &self.options.stack;
-        let refuse =
-            |reason: &str| Refusal::CannotRollBack { stack: stack.clone(), reason: reason.to_owned() };
+        let refuse = |reason: &str| Refusal::CannotRollBack {
+            stack: stack.clone(),
+            reason: reason.to_owned(),
+        };
         let current = self.before.revisions(stack).next_back();
         let current =
             current.ok_or_else(|| refuse("it has no revisions; only `meshctl stack deploy` records them"))?;
@@ -33,7 +36,9 @@ impl Deployment<'_> {
         let (mut members, mut keeps_access) = (Vec::new(), false);
         for member in &target.members {
             let name = &member.spec.name;
-            let Some(member) = self.restored(member, current, &mut keeps_access).map_err(of_service(name))?
+            let Some(member) = self
+                .restored(member, current, &mut keeps_access)
+                .map_err(of_service(name))?
             else {
                 continue;
             };
@@ -56,7 +61,12 @@ impl Deployment<'_> {
             restores: Some(number),
             ..Revision::default()
         })?;
-        if may_be_futile && plan.services.iter().all(|(_, effect)| *effect == Effect::Unchanged) {
+        if may_be_futile
+            && plan
+                .services
+                .iter()
+                .all(|(_, effect)| *effect == Effect::Unchanged)
+        {
             return Err(refuse(&format!(
                 "restoring revision {number} would change nothing, because a rollback keeps the current restrictions \
                  of access; to change them, deploy your files. For another revision, {choose}"
@@ -77,19 +87,34 @@ impl Deployment<'_> {
         let store = self.before;
         let name = &member.spec.name;
         let warnings = &mut self.plan.warnings;
-        let service =
-            store.service_by_name(name.as_str()).filter(|it| it.spec.stack() == member.spec.stack());
+        let service = store
+            .service_by_name(name.as_str())
+            .filter(|it| it.spec.stack() == member.spec.stack());
         let is_job = member.spec.mode.is_job() && member.spec.labels.parsed().schedule.is_none();
         let is_changed = service.is_none_or(|it| member.applied_to(&it.spec) != it.spec);
         if is_changed && (is_job || service.is_some_and(|it| has_finished(store, it, member))) {
-            let what = if is_job { "is a job, which" } else { "has finished, and" };
+            let what = if is_job {
+                "is a job, which"
+            } else {
+                "has finished, and"
+            };
             warnings.push(format!("{name} {what} is neither undone nor run again"));
-            return Ok(service.map(|it| Member { spec: it.spec.clone(), ..*member }));
+            return Ok(service.map(|it| Member {
+                spec: it.spec.clone(),
+                ..*member
+            }));
         }
         let mut spec = member.spec.clone();
-        let recorded = || store.revisions(&self.options.stack).filter_map(|it| it.member(name.as_str()));
+        let recorded = || {
+            store
+                .revisions(&self.options.stack)
+                .filter_map(|it| it.member(name.as_str()))
+        };
         // A removed service returns with its last restrictions and secrets.
-        if let Some(current) = service.map(|it| &it.spec).or_else(|| Some(&recorded().next_back()?.spec)) {
+        if let Some(current) = service
+            .map(|it| &it.spec)
+            .or_else(|| Some(&recorded().next_back()?.spec))
+        {
             keep_secrets(store, current, &mut spec, warnings);
             let restricted = access::keep_restrictions(current, &spec, policy::default_mode(store))?;
             *keeps_access |= restricted != spec;
@@ -110,18 +135,31 @@ impl Deployment<'_> {
 /// Returns whether `service` has exited successfully, unless `member` is known to have been a server.
 fn has_finished(store: &Store, service: &Service, member: &Member) -> bool {
     let spec = member.applied_to(&service.spec).task;
-    let last =
-        store.service_tasks(service.id).filter(|it| it.spec.is_equivalent(&spec)).max_by_key(|it| it.age());
-    store.finished_replicas(service) > 0 && last.is_none_or(|task| task.status.state == TaskState::Complete)
+    let last = store
+        .service_tasks(service.id)
+        .filter(|it| it.spec.is_equivalent(&spec))
+        .max_by_key(|it| it.age());
+    finished_replicas(store, service) > 0 && last.is_none_or(|task| task.status.state == TaskState::Complete)
 }
 
 /// Replaces each secret of `spec` with the one that `current` has at the same path, or else with its newest version.
 /// The old value may have leaked, or may no longer be accepted.
 fn keep_secrets(store: &Store, current: &ServiceSpec, spec: &mut ServiceSpec, warnings: &mut Vec<String>) {
-    let path = |it: &SecretReference| path_of(ObjectKind::Secret, &it.file);
-    let newest = |name: &str| store.secrets().versions(split_version(name).0).into_values().next_back();
+    let path = |it: &SecretReference| content_path(ObjectKind::Secret, &it.file);
+    let newest = |name: &str| {
+        store
+            .secrets()
+            .versions(split_version(name).0)
+            .into_values()
+            .next_back()
+    };
     for old in &mut spec.task.container.secrets {
-        let present = current.task.container.secrets.iter().find(|it| path(it) == path(old));
+        let present = current
+            .task
+            .container
+            .secrets
+            .iter()
+            .find(|it| path(it) == path(old));
         let kept = present.map_or_else(|| newest(&old.name), |it| store.secrets().get(it.secret));
         if let Some(kept) = kept.filter(|it| it.id != old.secret) {
             warnings.push(format!(
@@ -131,10 +169,16 @@ fn keep_secrets(store: &Store, current: &ServiceSpec, spec: &mut ServiceSpec, wa
             old.secret = kept.id;
             old.name = kept.spec.name.to_string();
         } else if present.is_none() {
-            warnings.push(format!("warning: {} gets the secret {} again", spec.name, old.name));
+            warnings.push(format!(
+                "warning: {} gets the secret {} again",
+                spec.name, old.name
+            ));
         }
     }
-    let of_routes = spec.labels.iter().filter(|(key, name)| names_route_secret(key, name));
+    let of_routes = spec
+        .labels
+        .iter()
+        .filter(|(key, name)| names_route_secret(key, name));
     let of_routes: Vec<_> = of_routes
         .filter_map(|(key, name)| Some((key.clone(), newest(name)?.spec.name.to_string())))
         .collect();

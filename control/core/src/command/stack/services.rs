@@ -3,15 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mesh_model::label::{Declared, Routes, route_option};
+use mesh_model::object::{Member, ObjectKind, Revision, Service, UpdateState};
+use mesh_model::port::PublishMode;
+use mesh_model::spec::{ServiceMode, ServiceSpec};
+
 use super::{Deployment, Problem, of_service};
+use crate::command::refusal::Refusal;
 use crate::command::service::{check_replacement, create_service, replace_spec, restore_previous};
-use crate::label::{Declared, Routes, route_option};
-use crate::object::{Member, Revision, Service, UpdateState};
-use crate::orchestrate::spec_change::is_unreleased;
-use crate::port::PublishMode;
-use crate::refusal::Refusal;
-use crate::spec::{ServiceMode, ServiceSpec};
-use crate::store::{Expect, Key, Object, ObjectKind, Store, Transaction, Write};
+use crate::command::share_volume;
+use crate::features::data::ReplicaVolume;
+use crate::features::data::directory::remember_pins;
+use crate::leader::orchestrate::spec_change::is_unreleased;
+use crate::status::failed_task;
+use crate::store::{Expect, Key, Object, Store, Transaction, Write};
 
 /// The effect of a deployment on a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +47,10 @@ impl Deployment<'_> {
         }
         let mut seen = BTreeSet::new();
         for name in revision.members.iter().map(|it| &it.spec.name) {
-            let owner = self.before.service_by_name(name.as_str()).map(|it| it.spec.stack());
+            let owner = self
+                .before
+                .service_by_name(name.as_str())
+                .map(|it| it.spec.stack());
             if !seen.insert(name) || owner.is_some_and(|it| it != Some(&self.options.stack)) {
                 return Err(of_service(name)(Refusal::NameTaken {
                     kind: ObjectKind::Service,
@@ -59,7 +67,13 @@ impl Deployment<'_> {
         for orphan in services.filter(|it| revision.member(it.spec.name.as_str()).is_none()) {
             let name = &orphan.spec.name;
             if self.options.prune {
-                self.write(Write::Delete { key: Key::Service(orphan.id), expect: Expect::Any })?;
+                self.write(Write::Delete {
+                    key: Key::Service(orphan.id),
+                    expect: Expect::Any,
+                })?;
+                if let Some(write) = remember_pins(self.store(), orphan) {
+                    self.write(write)?;
+                }
                 self.plan.removed.push((ObjectKind::Service, name.to_string()));
                 continue;
             }
@@ -98,32 +112,57 @@ impl Deployment<'_> {
             let route_owner = store.route_conflict(spec).map(|(_, owner)| &owner.name);
             let holds = |old: &ServiceSpec, new: &ServiceSpec| {
                 route_owner == Some(&old.name)
-                    || spec.endpoint.ports.iter().any(|port| old.publishes(*port) && !new.publishes(*port))
+                    || spec
+                        .endpoint
+                        .ports
+                        .iter()
+                        .any(|port| old.publishes(*port) && !new.publishes(*port))
             };
             let holder = later.iter().find_map(|Member { spec: new, .. }| {
-                store.service_by_name(new.name.as_str()).filter(|old| holds(&old.spec, new))
+                store
+                    .service_by_name(new.name.as_str())
+                    .filter(|old| holds(&old.spec, new))
             });
-            let Some(mut holder) = holder.map(|it| Service::clone(it)) else { return Ok(()) };
+            let Some(mut holder) = holder.map(|it| Service::clone(it)) else {
+                return Ok(());
+            };
             holder.spec.endpoint.ports.clear();
             holder.endpoint.ports.clear();
             let is_route = |key: &str| Routes::declaration(key).is_some() || route_option(key).is_some();
-            holder.spec.labels.edit(|labels| labels.retain(|key, _| !is_route(key)));
+            holder
+                .spec
+                .labels
+                .edit(|labels| labels.retain(|key, _| !is_route(key)));
             self.write(Write::update(holder.into()))?;
         }
     }
 
     /// Adds `transaction`, whose first write is a service. That service follows the pruned services whose data it takes.
     fn add_service(&mut self, mut transaction: Transaction) -> Result<(), Refusal> {
-        if let Some(Write::Put { object: Object::Service(service), .. }) = transaction.writes.first_mut() {
-            let Service { spec, release, directory_pins, .. } = Arc::make_mut(service);
-            release.predecessors.retain(|id| self.before.service_tasks(*id).next().is_some());
+        if let Some(Write::Put {
+            object: Object::Service(service),
+            ..
+        }) = transaction.writes.first_mut()
+        {
+            let Service {
+                spec,
+                release,
+                directory_pins,
+                ..
+            } = Arc::make_mut(service);
+            release
+                .predecessors
+                .retain(|id| self.before.service_tasks(*id).next().is_some());
             let pruned = self
                 .before
                 .stack_services(&self.options.stack)
                 .filter(|it| self.store().service(it.id).is_none());
-            for old in
-                pruned.filter(|it| !it.spec.task.written_sources().is_disjoint(&spec.task.written_sources()))
-            {
+            for old in pruned.filter(|it| {
+                !it.spec
+                    .task
+                    .written_sources()
+                    .is_disjoint(&spec.task.written_sources())
+            }) {
                 release.predecessors.push(old.id);
                 if directory_pins.is_empty() {
                     directory_pins.clone_from(&old.directory_pins);
@@ -131,6 +170,19 @@ impl Deployment<'_> {
             }
         }
         self.add(transaction)
+    }
+
+    /// Gives cluster scope to the new volumes that the replicas of `member` share.
+    pub(super) fn share_with_replicas(&mut self, member: &Member) -> Result<(), Refusal> {
+        let old = self.before.service_by_name(member.spec.name.as_str());
+        let spec = old.map_or_else(|| member.spec.clone(), |old| member.applied_to(&old.spec));
+        for volume in ReplicaVolume::of(self.before, &spec) {
+            if spec.task.node_volumes().any(|name| name == volume.name) {
+                self.add(share_volume(self.store(), &volume.name, self.now))?;
+            }
+            self.plan.replica_volumes.push(volume);
+        }
+        Ok(())
     }
 
     pub(super) fn put_service(&mut self, member: &Member, is_rollback: bool) -> Result<Effect, Refusal> {
@@ -149,19 +201,26 @@ impl Deployment<'_> {
         let retries_job = !is_rollback
             && spec.mode.is_job()
             && spec.task.is_equivalent(&old.spec.task)
-            && store.failed_task(old).is_some();
+            && failed_task(store, old).is_some();
         spec.task.force_update = spec.task.force_update.wrapping_add(retries_job.into());
         let transaction = if is_rollback && spec != old.spec {
             check_replacement(store, old, &mut spec)?;
             restore_previous(
                 store,
-                &Service { previous_spec: Some(Box::new(spec)), ..Service::clone(old) },
+                &Service {
+                    previous_spec: Some(Box::new(spec)),
+                    ..Service::clone(old)
+                },
                 self.now,
             )?
         } else {
             replace_spec(store, old, spec, self.now)?
         };
-        let effect = if retries_job { Effect::RetriesJob } else { effect(self.before, old, &transaction) };
+        let effect = if retries_job {
+            Effect::RetriesJob
+        } else {
+            effect(self.before, old, &transaction)
+        };
         if effect != Effect::Unchanged || self.written.contains(&Key::Service(old.id)) {
             self.add_service(transaction)?;
         }
@@ -171,7 +230,14 @@ impl Deployment<'_> {
 
 /// Returns the effect of `transaction`, whose first write updates the service `old`.
 fn effect(store: &Store, old: &Service, transaction: &Transaction) -> Effect {
-    let [Write::Put { object: Object::Service(new), .. }, others @ ..] = &transaction.writes[..] else {
+    let [
+        Write::Put {
+            object: Object::Service(new),
+            ..
+        },
+        others @ ..,
+    ] = &transaction.writes[..]
+    else {
         return Effect::Unchanged;
     };
     let is_same = old.spec == new.spec;
@@ -186,7 +252,10 @@ fn effect(store: &Store, old: &Service, transaction: &Transaction) -> Effect {
     } else if !is_same || !others.is_empty() {
         Effect::KeepsTasks
     } else if is_unreleased(store, old)
-        || old.update.as_ref().is_some_and(|it| it.state == UpdateState::RollbackPaused)
+        || old
+            .update
+            .as_ref()
+            .is_some_and(|it| it.state == UpdateState::RollbackPaused)
     {
         Effect::ContinuesUpdate
     } else {
@@ -196,15 +265,22 @@ fn effect(store: &Store, old: &Service, transaction: &Transaction) -> Effect {
 
 /// Fails if `spec` begins to write to a volume or directory of `orphan`, as when a database's service is renamed.
 fn check_single_writer(store: &Store, orphan: &Service, spec: &ServiceSpec) -> Result<(), Refusal> {
-    let is_scaled =
-        matches!(orphan.spec.mode, ServiceMode::Replicated { replicas: 1.. } | ServiceMode::Global);
-    let is_active = is_scaled || store.service_tasks(orphan.id).any(|task| !task.status.state.is_final());
+    let is_scaled = matches!(
+        orphan.spec.mode,
+        ServiceMode::Replicated { replicas: 1.. } | ServiceMode::Global
+    );
+    let is_active = is_scaled
+        || store
+            .service_tasks(orphan.id)
+            .any(|task| !task.status.state.is_final());
     let known = store
         .service_by_name(spec.name.as_str())
         .map(|it| it.spec.task.written_sources())
         .unwrap_or_default();
     let shared = &(&spec.task.written_sources() - &known) & &orphan.spec.task.written_sources();
-    let Some(source) = shared.first().filter(|_| is_active) else { return Ok(()) };
+    let Some(source) = shared.first().filter(|_| is_active) else {
+        return Ok(());
+    };
     let reason = format!(
         "service {} still writes to {source}, and a second writer could corrupt the data; add --prune to remove that \
          service first, or keep it in the files",
@@ -216,9 +292,16 @@ fn check_single_writer(store: &Store, orphan: &Service, spec: &ServiceSpec) -> R
 /// Fails if `spec` needs a route or a port in the routing mesh that `orphan` has.
 fn check_addresses(store: &Store, orphan: &Service, spec: &ServiceSpec) -> Result<(), Refusal> {
     let name = &orphan.spec.name;
-    let has_port =
-        spec.endpoint.ports.iter().any(|it| it.mode == PublishMode::Ingress && orphan.spec.publishes(*it));
-    if has_port || store.route_conflict(spec).is_some_and(|(_, owner)| owner.name == *name) {
+    let has_port = spec
+        .endpoint
+        .ports
+        .iter()
+        .any(|it| it.mode == PublishMode::Ingress && orphan.spec.publishes(*it));
+    if has_port
+        || store
+            .route_conflict(spec)
+            .is_some_and(|(_, owner)| owner.name == *name)
+    {
         let reason = format!(
             "a port or route is already in use by service {name}; add --prune to remove that service"
         );

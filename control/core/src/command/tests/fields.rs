@@ -1,7 +1,8 @@
 //! Tests for the validation of individual service fields.
 
+use mesh_model::label::PUBLISH_NOT_READY;
+
 use super::*;
-use crate::label::PUBLISH_NOT_READY;
 
 /// Checks that service creation rejects invalid specs. Each case consists of a change that makes a valid spec invalid,
 /// and the expected error message.
@@ -11,12 +12,18 @@ fn assert_each_rejected(cases: Vec<(Change, &str)>) {
         let mut spec = service_spec("web", 1);
         change(&mut spec);
         let outcome = create_service(&fixture.store, spec, AT, &mut Seeded(1));
-        assert_eq!(kind_and_message(outcome), (RefusalKind::InvalidArgument, refusal.into()));
+        assert_eq!(
+            kind_and_message(outcome),
+            (RefusalKind::InvalidArgument, refusal.into())
+        );
     }
 }
 
 fn attached(alias: &str) -> NetworkAttachment {
-    NetworkAttachment { network: NetworkId::from_bits(1), aliases: vec![alias.to_owned()] }
+    NetworkAttachment {
+        network: NetworkId::from_bits(1),
+        aliases: vec![alias.to_owned()],
+    }
 }
 
 #[test]
@@ -38,8 +45,14 @@ fn create_rejects_invalid_service_fields() {
             |spec| spec.mode = ServiceMode::Replicated { replicas: 100_001 },
             "invalid replicas: 100001 exceeds the limit of 100000",
         ),
-        (|spec| spec.task.container.image.clear(), "invalid image: image reference must be provided"),
-        (|spec| spec.task.container.image = "A".into(), "invalid image: invalid reference format: \"A\""),
+        (
+            |spec| spec.task.container.image.clear(),
+            "invalid image: image reference must be provided",
+        ),
+        (
+            |spec| spec.task.container.image = "A".into(),
+            "invalid image: invalid reference format: \"A\"",
+        ),
         (
             |spec| spec.task.container.env = vec!["A=1".into(), String::new()],
             "invalid env[1]: expected KEY=value, got \"\"",
@@ -143,7 +156,10 @@ fn service_with_invalid_limits_durations_or_ports_cannot_be_created() {
             |spec| spec.task.resources.reservations.nano_cpus = 5,
             "invalid cpu reservation: 5 nano-CPUs: must be at least 1000000 (0.001 CPUs)",
         ),
-        (|spec| spec.task.resources.pids_limit = u64::MAX, "invalid pids limit: too large"),
+        (
+            |spec| spec.task.resources.pids_limit = u64::MAX,
+            "invalid pids limit: too large",
+        ),
         (
             |spec| spec.task.placement.constraints = vec!["node.id==a".parse().unwrap(); 65],
             "invalid placement constraints: 65 entries exceed the limit of 64",
@@ -179,8 +195,10 @@ fn create_accepts_valid_service_fields() {
         |spec| spec.task.container.stop_signal = Some("9".into()),
         |spec| spec.endpoint.ports = vec![tcp(80), port(80, PublishMode::Ingress, Protocol::Udp)],
         |spec| {
-            (spec.endpoint.mode, spec.endpoint.ports) =
-                (EndpointMode::Dnsrr, vec![port(80, PublishMode::Host, Protocol::Tcp)]);
+            (spec.endpoint.mode, spec.endpoint.ports) = (
+                EndpointMode::Dnsrr,
+                vec![port(80, PublishMode::Host, Protocol::Tcp)],
+            );
         },
         |spec| spec.mode = ServiceMode::Replicated { replicas: 0 },
         |spec| spec.mode = ServiceMode::Global,
@@ -199,6 +217,11 @@ fn untagged_image_defaults_to_latest() {
     let mut spec = service_spec("web", 1);
     spec.task.container.image = "mesh/whoami".to_owned();
     let id = fixture.service(spec).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.task.container.image, "mesh/whoami:latest");
-    fixture.update(id, |spec| spec.task.container.image = "mesh/whoami".to_owned()).unwrap();
+    assert_eq!(
+        fixture.store.service(id).unwrap().spec.task.container.image,
+        "mesh/whoami:latest"
+    );
+    fixture
+        .update(id, |spec| spec.task.container.image = "mesh/whoami".to_owned())
+        .unwrap();
 }

@@ -22,7 +22,10 @@ fn service_with_invalid_network_attachments_is_rejected() {
             joining("a", &[ingress]),
             "invalid networks: service cannot be explicitly attached to the ingress network \"ingress\"",
         ),
-        (joining("a", &[first, first]), &format!("invalid networks: network {first} is listed twice")),
+        (
+            joining("a", &[first, first]),
+            &format!("invalid networks: network {first} is listed twice"),
+        ),
     ];
     for (spec, refusal) in refusals {
         assert_eq!(kind_and_message(fixture.service(spec)).1, refusal);
@@ -34,7 +37,10 @@ fn service_with_invalid_network_attachments_is_rejected() {
     let mut spec = joining("d", &[over]);
     spec.endpoint.ports = vec![tcp(8080)];
     let refusal = "network ingress (10.248.0.0/24) and network over (10.248.0.0/24) overlap: a service cannot join both";
-    assert_eq!(kind_and_message(fixture.service(spec)), (RefusalKind::FailedPrecondition, refusal.into()));
+    assert_eq!(
+        kind_and_message(fixture.service(spec)),
+        (RefusalKind::FailedPrecondition, refusal.into())
+    );
     let mut spec = joining("e", &[first]);
     spec.task.networks[0].aliases = vec!["no name".into()];
     assert_eq!(
@@ -59,10 +65,22 @@ fn create_rejects_invalid_network_fields() {
             in_subnet("net", "10.9.0.0/30"),
             "invalid subnet: 10.9.0.0/30 must have a prefix length from /8 to /29",
         ),
-        (in_subnet("net", "0.0.0.0/0"), "invalid subnet: 0.0.0.0/0 must have a prefix length from /8 to /29"),
-        (in_subnet("net", "127.0.0.0/16"), "invalid subnet: 127.0.0.0/16 is not a usable unicast range"),
-        (in_subnet("net", "224.0.0.0/16"), "invalid subnet: 224.0.0.0/16 is not a usable unicast range"),
-        (in_subnet("net", "250.0.0.0/16"), "invalid subnet: 250.0.0.0/16 is not a usable unicast range"),
+        (
+            in_subnet("net", "0.0.0.0/0"),
+            "invalid subnet: 0.0.0.0/0 must have a prefix length from /8 to /29",
+        ),
+        (
+            in_subnet("net", "127.0.0.0/16"),
+            "invalid subnet: 127.0.0.0/16 is not a usable unicast range",
+        ),
+        (
+            in_subnet("net", "224.0.0.0/16"),
+            "invalid subnet: 224.0.0.0/16 is not a usable unicast range",
+        ),
+        (
+            in_subnet("net", "250.0.0.0/16"),
+            "invalid subnet: 250.0.0.0/16 is not a usable unicast range",
+        ),
         (
             in_subnet("net", "198.18.5.0/24"),
             "invalid subnet: 198.18.5.0/24 overlaps 198.18.0.0/15, which is reserved for internal use",
@@ -71,7 +89,10 @@ fn create_rejects_invalid_network_fields() {
             in_subnet("net", "fd00::/64"),
             "invalid subnet: fd00::/64 is an IPv6 subnet; only IPv4 is supported",
         ),
-        (gateway(None, "10.9.0.1"), "invalid gateway: a gateway requires an explicit subnet"),
+        (
+            gateway(None, "10.9.0.1"),
+            "invalid gateway: a gateway requires an explicit subnet",
+        ),
         (
             gateway(Some("10.9.0.0/24"), "10.8.0.1"),
             "invalid gateway: 10.8.0.1 is not a host address in 10.9.0.0/24",
@@ -85,20 +106,34 @@ fn create_rejects_invalid_network_fields() {
             "invalid gateway: 10.9.0.255 is not a host address in 10.9.0.0/24",
         ),
         (
-            NetworkSpec { mtu: Some(500), ..network_spec("net") },
+            NetworkSpec {
+                mtu: Some(500),
+                ..network_spec("net")
+            },
             "invalid mtu: 500 is not between 576 and 65535",
         ),
         (
-            NetworkSpec { labels: [(String::new(), String::new())].into(), ..network_spec("net") },
+            NetworkSpec {
+                labels: [(String::new(), String::new())].into(),
+                ..network_spec("net")
+            },
             "invalid labels: label keys must not be empty",
         ),
     ];
     let mut fixture = Fixture::new();
     for (spec, refusal) in cases {
-        assert_eq!(kind_and_message(fixture.network(spec)), (RefusalKind::InvalidArgument, refusal.into()));
+        assert_eq!(
+            kind_and_message(fixture.network(spec)),
+            (RefusalKind::InvalidArgument, refusal.into())
+        );
     }
-    let id = fixture.network(gateway(Some("10.9.0.0/24"), "10.9.0.254")).unwrap();
-    assert_eq!(fixture.store.network(id).unwrap().gateway.to_string(), "10.9.0.254");
+    let id = fixture
+        .network(gateway(Some("10.9.0.0/24"), "10.9.0.254"))
+        .unwrap();
+    assert_eq!(
+        fixture.store.network(id).unwrap().gateway.to_string(),
+        "10.9.0.254"
+    );
 }
 
 #[test]

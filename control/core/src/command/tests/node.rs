@@ -9,10 +9,15 @@ fn repeated_join_has_no_effect_and_invalid_join_is_rejected() {
     let mut fixture = Fixture::new();
     let id = fixture.join(2, |_| {}).unwrap();
     let known = fixture.store.node(id).unwrap().clone();
-    fixture.join(2, |join| join.description.hostname = "else".to_owned()).unwrap();
+    fixture
+        .join(2, |join| join.description.hostname = "else".to_owned())
+        .unwrap();
     assert_eq!(fixture.store.node(id), Some(&known));
     let cases: [(Joining, &str); 5] = [
-        (|join| join.description.hostname.clear(), "invalid hostname: must be 1 to 255 bytes long"),
+        (
+            |join| join.description.hostname.clear(),
+            "invalid hostname: must be 1 to 255 bytes long",
+        ),
         (
             |join| join.data_path_addr = "0.0.0.0".parse().unwrap(),
             "invalid data path address: 0.0.0.0 is not a unicast address that other nodes can reach",
@@ -32,7 +37,10 @@ fn repeated_join_has_no_effect_and_invalid_join_is_rejected() {
         ),
     ];
     for (change, refusal) in cases {
-        assert_eq!(kind_and_message(fixture.join(3, change)), (RefusalKind::InvalidArgument, refusal.into()));
+        assert_eq!(
+            kind_and_message(fixture.join(3, change)),
+            (RefusalKind::InvalidArgument, refusal.into())
+        );
     }
 }
 
@@ -41,12 +49,35 @@ fn invalid_node_updates_and_removals_are_rejected() {
     let mut fixture = Fixture::new();
     let worker = fixture.join(2, |_| {}).unwrap();
     let version = fixture.node(2).meta.version;
-    let drained = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
-    let stale = update_node(&fixture.store, worker, version + 1, drained.clone(), &NONE_REACHABLE, AT);
-    assert_eq!(kind_and_message(stale), (RefusalKind::OutOfSequence, "update out of sequence".into()));
-    let nameless = NodeSpec { name: Some("no_name".into()), ..NodeSpec::default() };
-    let refusal =
-        kind_and_message(update_node(&fixture.store, worker, version, nameless, &NONE_REACHABLE, AT)).1;
+    let drained = NodeSpec {
+        availability: Availability::Drain,
+        ..NodeSpec::default()
+    };
+    let stale = update_node(
+        &fixture.store,
+        worker,
+        version + 1,
+        drained.clone(),
+        &NONE_REACHABLE,
+        AT,
+    );
+    assert_eq!(
+        kind_and_message(stale),
+        (RefusalKind::OutOfSequence, "update out of sequence".into())
+    );
+    let nameless = NodeSpec {
+        name: Some("no_name".into()),
+        ..NodeSpec::default()
+    };
+    let refusal = kind_and_message(update_node(
+        &fixture.store,
+        worker,
+        version,
+        nameless,
+        &NONE_REACHABLE,
+        AT,
+    ))
+    .1;
     assert_eq!(refusal, "invalid name: must be valid as a DNS name component");
     let transaction = update_node(&fixture.store, worker, version, drained, &NONE_REACHABLE, AT).unwrap();
     fixture.apply(&transaction);
@@ -96,17 +127,29 @@ fn rejoining_node_keeps_its_name_and_availability() {
     let transaction = rejoin_node(&fixture.store, back.clone(), &NONE_REACHABLE, AT).unwrap();
     fixture.apply(&transaction);
     let node = fixture.node(2);
-    assert_eq!((node.issuer, node.description.hostname.as_str()), ([7; 32], "renamed"));
-    assert_eq!((node.status.addr, node.status.data_path_addr), (back.addr, back.data_path_addr));
+    assert_eq!(
+        (node.issuer, node.description.hostname.as_str()),
+        ([7; 32], "renamed")
+    );
+    assert_eq!(
+        (node.status.addr, node.status.data_path_addr),
+        (back.addr, back.data_path_addr)
+    );
     assert_eq!(
         (node.status.state, node.status.message.as_str()),
         (NodeState::Down, "waiting for the node to connect")
     );
     assert_eq!(node.spec.role, Role::Manager, "the request determines the role");
-    assert_eq!((node.spec.availability, node.spec.name.as_deref()), (Availability::Drain, Some("two")));
+    assert_eq!(
+        (node.spec.availability, node.spec.name.as_deref()),
+        (Availability::Drain, Some("two"))
+    );
     let again = rejoin_node(&fixture.store, back, &NONE_REACHABLE, AT).unwrap();
     assert!(again.writes.is_empty(), "rejoining is idempotent");
-    let invalid = JoinNode { addr: "0.0.0.0".parse().unwrap(), ..join_request(2) };
+    let invalid = JoinNode {
+        addr: "0.0.0.0".parse().unwrap(),
+        ..join_request(2)
+    };
     assert_eq!(
         kind_and_message(rejoin_node(&fixture.store, invalid, &NONE_REACHABLE, AT)).1,
         "invalid advertise address: 0.0.0.0 is not a unicast address"
@@ -119,7 +162,9 @@ fn hostname_of_node_that_left_can_be_reused() {
     let worker = fixture.join(2, |_| {}).unwrap();
     let left = leave_cluster(&fixture.store, worker, false, &NONE_REACHABLE, AT).unwrap();
     fixture.apply(&left);
-    fixture.join(3, |join| join.description.hostname = "n2".to_owned()).unwrap();
+    fixture
+        .join(3, |join| join.description.hostname = "n2".to_owned())
+        .unwrap();
     assert_eq!(fixture.store.find_node("n2").unwrap().id, NodeId::from_bits(3));
 }
 
@@ -130,7 +175,12 @@ fn recording_a_node_certificate_stores_its_issuer() {
     let transaction = record_certificate(&fixture.store, worker, [7; 32], AT).unwrap();
     fixture.apply(&transaction);
     assert_eq!(fixture.node(2).issuer, [7; 32]);
-    assert!(record_certificate(&fixture.store, worker, [7; 32], AT).unwrap().writes.is_empty());
+    assert!(
+        record_certificate(&fixture.store, worker, [7; 32], AT)
+            .unwrap()
+            .writes
+            .is_empty()
+    );
 }
 
 #[test]
@@ -140,9 +190,15 @@ fn live_node_cannot_be_removed_or_have_its_address_reused() {
     for unschedulable_reason in ["", "its disk is full"] {
         cluster.report_unschedulable(id, unschedulable_reason);
         cluster.run_for(std::time::Duration::from_secs(1));
-        assert_eq!(cluster.node(id).status.state == NodeState::Ready, unschedulable_reason.is_empty());
+        assert_eq!(
+            cluster.node(id).status.state == NodeState::Ready,
+            unschedulable_reason.is_empty()
+        );
         let refusal = cluster.remove_node(id, false).unwrap_err();
-        assert_eq!(refusal.to_string(), format!("node {id} is not down and can't be removed"));
+        assert_eq!(
+            refusal.to_string(),
+            format!("node {id} is not down and can't be removed")
+        );
         let mut twin = join_request(3);
         twin.data_path_addr = cluster.node(id).status.data_path_addr;
         let refusal = cluster.join(twin).unwrap_err();

@@ -6,7 +6,9 @@ use super::*;
 fn managers(count: u32) -> Fixture {
     let mut fixture = Fixture::new();
     for number in 2..=count {
-        let id = fixture.join(number, |join| join.spec.role = Role::Manager).unwrap();
+        let id = fixture
+            .join(number, |join| join.spec.role = Role::Manager)
+            .unwrap();
         let entered = enter_raft(&fixture.store, id, status(number.into()), AT).unwrap();
         fixture.apply(&entered);
     }
@@ -20,7 +22,14 @@ fn node(number: u128) -> NodeId {
 impl Fixture {
     fn set_role(&mut self, number: u128, role: Role, reachable: &[u64]) -> Result<(), Refusal> {
         let node = self.node(number);
-        let (id, version, spec) = (node.id, node.meta.version, NodeSpec { role, ..node.spec.clone() });
+        let (id, version, spec) = (
+            node.id,
+            node.meta.version,
+            NodeSpec {
+                role,
+                ..node.spec.clone()
+            },
+        );
         let reachable = reachable.iter().copied().collect();
         let transaction = update_node(&self.store, id, version, spec, &reachable, AT)?;
         self.apply(&transaction);
@@ -49,16 +58,24 @@ fn node_can_join_raft_group_only_after_promotion_to_manager() {
     let early = enter_raft(&fixture.store, id, status(2), AT);
     assert_eq!(
         kind_and_message(early),
-        precondition(&format!("node {id} does not have the manager role; promote it first"))
+        precondition(&format!(
+            "node {id} does not have the manager role; promote it first"
+        ))
     );
     fixture.set_role(2, Role::Manager, &[1]).unwrap();
-    assert_eq!((fixture.node(2).spec.role, &fixture.node(2).manager), (Role::Manager, &None));
+    assert_eq!(
+        (fixture.node(2).spec.role, &fixture.node(2).manager),
+        (Role::Manager, &None)
+    );
     let entered = enter_raft(&fixture.store, id, status(2), AT).unwrap();
     fixture.apply(&entered);
     assert_eq!(fixture.node(2).manager, Some(status(2)));
     let again = enter_raft(&fixture.store, id, status(2), AT).unwrap();
     assert!(again.writes.is_empty(), "entering is idempotent");
-    let moved = ManagerStatus { addr: ([192, 0, 2, 99], 2377).into(), ..status(2) };
+    let moved = ManagerStatus {
+        addr: ([192, 0, 2, 99], 2377).into(),
+        ..status(2)
+    };
     let moved = enter_raft(&fixture.store, id, moved, AT).unwrap();
     assert_eq!(moved.writes.len(), 1, "a new address is written");
 }
@@ -68,11 +85,17 @@ fn raft_ids_are_unique_and_nonzero() {
     let mut fixture = managers(2);
     let id = fixture.join(3, |join| join.spec.role = Role::Manager).unwrap();
     let taken = enter_raft(&fixture.store, id, status(2), AT);
-    assert_eq!(kind_and_message(taken), precondition(&format!("raft id 2 belongs to node {}", node(2))));
+    assert_eq!(
+        kind_and_message(taken),
+        precondition(&format!("raft id 2 belongs to node {}", node(2)))
+    );
     let nobody = enter_raft(&fixture.store, id, status(0), AT);
     assert_eq!(
         kind_and_message(nobody),
-        (RefusalKind::InvalidArgument, "invalid raft id: must not be 0".into())
+        (
+            RefusalKind::InvalidArgument,
+            "invalid raft id: must not be 0".into()
+        )
     );
     // Two nodes join the Raft group concurrently with the same Raft ID. The second transaction conflicts when it is
     // applied.
@@ -80,7 +103,11 @@ fn raft_ids_are_unique_and_nonzero() {
     let first = enter_raft(&fixture.store, id, status(9), AT).unwrap();
     let second = enter_raft(&fixture.store, other, status(9), AT).unwrap();
     fixture.apply(&first);
-    let conflict = fixture.store.clone().apply(fixture.store.index() + 1, &second).unwrap_err();
+    let conflict = fixture
+        .store
+        .clone()
+        .apply(fixture.store.index() + 1, &second)
+        .unwrap_err();
     assert_eq!(
         conflict.to_string(),
         format!("node {other} cannot use raft id 9, which belongs to node {id}")
@@ -88,17 +115,26 @@ fn raft_ids_are_unique_and_nonzero() {
     let left = leave_raft(&fixture.store, id, AT).unwrap();
     fixture.apply(&left);
     fixture.apply(&second);
-    assert!(leave_raft(&fixture.store, id, AT).unwrap().writes.is_empty(), "leaving is idempotent");
+    assert!(
+        leave_raft(&fixture.store, id, AT).unwrap().writes.is_empty(),
+        "leaving is idempotent"
+    );
 }
 
 #[test]
 fn last_manager_cannot_be_demoted() {
     let mut fixture = managers(1);
-    assert_eq!(kind_and_message(fixture.set_role(1, Role::Worker, &[1])), precondition(LAST));
+    assert_eq!(
+        kind_and_message(fixture.set_role(1, Role::Worker, &[1])),
+        precondition(LAST)
+    );
     // Add node 2 with the manager role, but do not add it to the Raft group. It does not count as a manager yet, so
     // node 1 still cannot be demoted. Demoting node 2 is allowed.
     fixture.join(2, |join| join.spec.role = Role::Manager).unwrap();
-    assert_eq!(kind_and_message(fixture.set_role(1, Role::Worker, &[1])), precondition(LAST));
+    assert_eq!(
+        kind_and_message(fixture.set_role(1, Role::Worker, &[1])),
+        precondition(LAST)
+    );
     fixture.set_role(2, Role::Worker, &[1]).unwrap();
     let entered = enter_raft(&fixture.store, node(2), status(2), AT);
     assert_eq!(kind_and_message(entered).0, RefusalKind::FailedPrecondition);
@@ -106,11 +142,18 @@ fn last_manager_cannot_be_demoted() {
     // and cannot be demoted.
     let mut fixture = managers(2);
     fixture.set_role(2, Role::Worker, &[1, 2]).unwrap();
-    assert_eq!(kind_and_message(fixture.set_role(1, Role::Worker, &[1, 2])), precondition(LAST));
+    assert_eq!(
+        kind_and_message(fixture.set_role(1, Role::Worker, &[1, 2])),
+        precondition(LAST)
+    );
     let leaving = leave_cluster(&fixture.store, node(1), false, &[1, 2].into(), AT);
     assert_eq!(kind_and_message(leaving), precondition(LAST));
     let back = rejoin_node(&fixture.store, join_request(1), &[1, 2].into(), AT);
-    assert_eq!(kind_and_message(back), precondition(LAST), "rejoining with a worker token is a demotion");
+    assert_eq!(
+        kind_and_message(back),
+        precondition(LAST),
+        "rejoining with a worker token is a demotion"
+    );
     leave_cluster(&fixture.store, node(1), true, &[1, 2].into(), AT)
         .expect("the last manager can leave with force");
 }
@@ -136,7 +179,11 @@ fn demotion_is_rejected_if_remaining_managers_would_lack_quorum() {
         match outcome {
             Ok(()) => assert!(allowed, "{case}"),
             Err(_) => {
-                assert_eq!((kind_and_message(outcome), allowed), (precondition(QUORUM), false), "{case}");
+                assert_eq!(
+                    (kind_and_message(outcome), allowed),
+                    (precondition(QUORUM), false),
+                    "{case}"
+                );
             }
         }
         let leaves = leave_cluster(
@@ -146,7 +193,11 @@ fn demotion_is_rejected_if_remaining_managers_would_lack_quorum() {
             &reachable.iter().copied().collect(),
             AT,
         );
-        assert_eq!(leaves.is_ok(), allowed, "{case}: leaving has the same quorum check");
+        assert_eq!(
+            leaves.is_ok(),
+            allowed,
+            "{case}: leaving has the same quorum check"
+        );
         assert_eq!(
             managers(count).remove(number, true, reachable).is_ok(),
             allowed,
@@ -160,8 +211,12 @@ fn quorum_check_excludes_managers_being_demoted() {
     let mut fixture = managers(3);
     fixture.set_role(3, Role::Worker, &[1, 2]).unwrap();
     fixture.set_role(2, Role::Worker, &[1, 2]).unwrap();
-    fixture.set_role(2, Role::Worker, &[]).expect("demoting a worker needs no quorum check");
-    fixture.set_role(3, Role::Manager, &[]).expect("a promotion needs no quorum check");
+    fixture
+        .set_role(2, Role::Worker, &[])
+        .expect("demoting a worker needs no quorum check");
+    fixture
+        .set_role(3, Role::Manager, &[])
+        .expect("a promotion needs no quorum check");
 }
 
 #[test]
@@ -171,8 +226,14 @@ fn manager_removal_requires_force_and_quorum() {
         "node {} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal",
         node(3)
     );
-    assert_eq!(kind_and_message(fixture.remove(3, false, &[1, 2, 3])), precondition(&refusal));
-    assert_eq!(kind_and_message(fixture.remove(3, true, &[1])), precondition(QUORUM));
+    assert_eq!(
+        kind_and_message(fixture.remove(3, false, &[1, 2, 3])),
+        precondition(&refusal)
+    );
+    assert_eq!(
+        kind_and_message(fixture.remove(3, true, &[1])),
+        precondition(QUORUM)
+    );
     fixture.remove(3, true, &[1, 2]).unwrap();
     assert!(fixture.store.node(node(3)).is_none());
     assert_eq!(
@@ -211,14 +272,25 @@ fn force_new_cluster_demotes_all_other_managers() {
     // of a lost manager can be reused.
     let transaction = force_new_cluster(&fixture.store, node(2), &status(3), AT).unwrap();
     fixture.apply(&transaction);
-    let parts = (1..=4).map(|number| (fixture.node(number).spec.role, fixture.node(number).manager.clone()));
+    let parts = (1..=4).map(|number| {
+        (
+            fixture.node(number).spec.role,
+            fixture.node(number).manager.clone(),
+        )
+    });
     let survivor = (Role::Manager, Some(status(3)));
     let others = || (Role::Worker, None);
-    assert_eq!(parts.collect::<Vec<_>>(), [others(), survivor, others(), others()]);
+    assert_eq!(
+        parts.collect::<Vec<_>>(),
+        [others(), survivor, others(), others()]
+    );
     let store = &fixture.store;
     assert_eq!(store.service(service), before.service(service));
     assert_eq!(store.node(worker), before.node(worker), "a worker is not touched");
-    assert_eq!(store.cluster().unwrap().worker_token, before.cluster().unwrap().worker_token);
+    assert_eq!(
+        store.cluster().unwrap().worker_token,
+        before.cluster().unwrap().worker_token
+    );
     assert_eq!(store.networks().count(), before.networks().count());
     let again = force_new_cluster(store, node(2), &status(3), AT).unwrap();
     assert!(again.writes.is_empty(), "forcing a new cluster is idempotent");

@@ -2,7 +2,7 @@
 
 use super::routes::{assert_refused, labels};
 use super::*;
-use crate::dispatch::tests::ingress_port;
+use crate::leader::dispatch::tests::ingress_port;
 
 fn attached(fixture: &mut Fixture) -> ServiceId {
     let network = fixture.network(network_spec("net")).unwrap();
@@ -28,9 +28,14 @@ fn invalid_or_idle_request_labels_are_refused() {
     ] {
         assert_refused(fixture.relabel(id, text), expected);
     }
-    let detached = ServiceSpec { labels: labels("protocol=80/http").into(), ..service_spec("alone", 1) };
+    let detached = ServiceSpec {
+        labels: labels("protocol=80/http").into(),
+        ..service_spec("alone", 1)
+    };
     assert_refused(fixture.service(detached), "overlay network");
-    fixture.relabel(id, "protocol=80/http,90/grpc retry=/a,/shop.Cart/Get timeout=1s").unwrap();
+    fixture
+        .relabel(id, "protocol=80/http,90/grpc retry=/a,/shop.Cart/Get timeout=1s")
+        .unwrap();
     assert_eq!(fixture.store.service(id).unwrap().spec_version, 1);
     fixture.relabel(id, "http=a:80 retry=true timeout=2s").unwrap();
 }
@@ -42,7 +47,8 @@ fn limits_of_request_labels_cause_warnings() {
     let mut warnings = |change: fn(&mut ServiceSpec)| {
         let before = fixture.store.clone();
         fixture.update(id, change).unwrap();
-        crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap()).concat()
+        crate::features::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap())
+            .concat()
     };
     let all = warnings(|spec| {
         spec.labels = labels("protocol=80/http,8080/http").into();

@@ -26,12 +26,25 @@ fn restored_cluster_does_not_reuse_ids_allocated_after_backup() {
 #[test]
 fn restored_manager_can_replace_node_from_backup() {
     let mut fixture = Fixture::new();
-    fixture.join(2, |join| drop(join.spec.labels.insert("disk".to_owned(), "ssd".to_owned()))).unwrap();
+    fixture
+        .join(2, |join| {
+            drop(join.spec.labels.insert("disk".to_owned(), "ssd".to_owned()));
+        })
+        .unwrap();
     fixture.apply(&restore_cluster(&fixture.store, manager(2), &[], AT).unwrap());
     let (old, new) = (fixture.node(1), fixture.node(2));
-    assert_eq!((old.spec.role, &old.manager, old.status.state), (Role::Worker, &None, NodeState::Down));
+    assert_eq!(
+        (old.spec.role, &old.manager, old.status.state),
+        (Role::Worker, &None, NodeState::Down)
+    );
     assert_eq!((new.spec.role, &new.manager), (Role::Manager, &Some(status(77))));
-    assert_eq!((new.description.hostname.as_str(), new.spec.labels["disk"].as_str()), ("n2", "ssd"));
+    assert_eq!(
+        (
+            new.description.hostname.as_str(),
+            new.spec.labels["disk"].as_str()
+        ),
+        ("n2", "ssd")
+    );
 }
 
 #[test]
@@ -46,7 +59,9 @@ fn workers_keep_tasks_for_five_minutes_after_restore() {
     let [late, lost] = [2, 3].map(NodeId::from_bits);
     cluster.silence(late);
     cluster.silence(lost);
-    cluster.commit(&restore_cluster(&cluster.store, manager(1), &[], cluster.now).unwrap()).unwrap();
+    cluster
+        .commit(&restore_cluster(&cluster.store, manager(1), &[], cluster.now).unwrap())
+        .unwrap();
     cluster.new_leader();
     cluster.run_for(Duration::from_secs(290));
     assert_eq!(tasks(&cluster), before);
@@ -54,7 +69,13 @@ fn workers_keep_tasks_for_five_minutes_after_restore() {
     cluster.run_for(Duration::from_secs(20));
     let states = [late, lost].map(|id| cluster.node(id).status.state);
     assert_eq!(states, [NodeState::Ready, NodeState::Down]);
-    assert_eq!((tasks(&cluster).intersection(&before).count(), cluster.running(service)), (2, 3));
+    assert_eq!(
+        (
+            tasks(&cluster).intersection(&before).count(),
+            cluster.running(service)
+        ),
+        (2, 3)
+    );
 }
 
 #[test]
@@ -64,9 +85,18 @@ fn tasks_of_node_removed_by_restore_are_replaced_at_once() {
     cluster.run_for(Duration::from_secs(2));
     let [kept, removed] = [1, 2].map(NodeId::from_bits);
     cluster.silence(removed);
-    cluster.commit(&restore_cluster(&cluster.store, manager(1), &[removed], cluster.now).unwrap()).unwrap();
+    cluster
+        .commit(&restore_cluster(&cluster.store, manager(1), &[removed], cluster.now).unwrap())
+        .unwrap();
     cluster.new_leader();
     cluster.run_for(Duration::from_secs(10));
     assert!(cluster.store.node(removed).is_none());
-    assert_eq!(cluster.live(service).iter().map(|task| task.node).collect::<Vec<_>>(), [Some(kept); 2]);
+    assert_eq!(
+        cluster
+            .live(service)
+            .iter()
+            .map(|task| task.node)
+            .collect::<Vec<_>>(),
+        [Some(kept); 2]
+    );
 }

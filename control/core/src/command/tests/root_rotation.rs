@@ -1,7 +1,8 @@
 //! Tests for root CA rotation.
 
+use mesh_model::secret::SecretString;
+
 use super::*;
-use crate::secret::SecretString;
 
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
 
@@ -40,13 +41,19 @@ fn nodes(numbers: &[u128]) -> Vec<NodeId> {
 fn signing_ca_and_trusted_roots_are_updated_when_rotation_begins() {
     let fixture = rotating();
     let cluster = fixture.store.cluster().unwrap();
-    assert_eq!((cluster.trust.as_str(), cluster.signer), (CERTIFICATE.repeat(3).as_str(), [2; 32]));
+    assert_eq!(
+        (cluster.trust.as_str(), cluster.signer),
+        (CERTIFICATE.repeat(3).as_str(), [2; 32])
+    );
     assert_eq!(cluster.signing_key.expose(), "new key");
     assert_eq!(
         (cluster.worker_token.expose(), cluster.manager_token.expose()),
         ("new worker", "new manager")
     );
-    assert_eq!(root_stage(&fixture.store), Ok(RootStage::Waiting(nodes(&[1, 2, 3]))));
+    assert_eq!(
+        root_stage(&fixture.store),
+        Ok(RootStage::Waiting(nodes(&[1, 2, 3])))
+    );
 }
 
 #[test]
@@ -59,7 +66,10 @@ fn rotation_finishes_only_after_all_nodes_renew_their_certificates() {
          is {}). Nodes renew their certificates when they are reachable; remove lost nodes with `node rm`",
         NodeId::from_bits(1)
     );
-    assert_eq!(kind_and_message(early), (RefusalKind::FailedPrecondition, refusal));
+    assert_eq!(
+        kind_and_message(early),
+        (RefusalKind::FailedPrecondition, refusal)
+    );
     renew(&mut fixture, 1);
     assert_eq!(root_stage(&fixture.store), Ok(RootStage::Waiting(nodes(&[3]))));
     renew(&mut fixture, 3);
@@ -100,12 +110,18 @@ fn rotation_is_rejected_if_already_in_progress_or_root_is_unchanged() {
     let same = begin_root_rotation(&Fixture::new().store, new_root(1), AT);
     assert_eq!(
         kind_and_message(same),
-        (kind, "the new root certificate is the same as the current one".into())
+        (
+            kind,
+            "the new root certificate is the same as the current one".into()
+        )
     );
     let store = Store::default();
     assert_eq!(
         kind_and_message(begin_root_rotation(&store, new_root(2), AT)).1,
         "this cluster has not been initialized"
     );
-    assert_eq!(kind_and_message(root_stage(&store)).1, "this cluster has not been initialized");
+    assert_eq!(
+        kind_and_message(root_stage(&store)).1,
+        "this cluster has not been initialized"
+    );
 }

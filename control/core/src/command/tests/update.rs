@@ -1,7 +1,8 @@
 //! Tests for how an update affects a service's versions, previous spec and update status.
 
+use mesh_model::object::{JobStatus, Rebalance, Service};
+
 use super::*;
-use crate::object::{JobStatus, Rebalance, Service};
 
 fn object(fixture: &Fixture, id: ServiceId) -> &Service {
     fixture.store.service(id).unwrap()
@@ -20,8 +21,18 @@ fn spec_version_increments_only_when_update_affects_tasks() {
         (|spec| spec.endpoint.ports.push(tcp(8081)), 3),
         (|spec| spec.endpoint.ports.clear(), 3),
         (|spec| spec.endpoint.ports.push(tcp(8080)), 3),
-        (|spec| spec.endpoint.ports.push(port(80, PublishMode::Host, Protocol::Tcp)), 4),
-        (|spec| spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()], 5),
+        (
+            |spec| {
+                spec.endpoint
+                    .ports
+                    .push(port(80, PublishMode::Host, Protocol::Tcp));
+            },
+            4,
+        ),
+        (
+            |spec| spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()],
+            5,
+        ),
     ];
     let mut fixture = Fixture::new();
     let id = fixture.service(service_spec("web", 1)).unwrap();
@@ -43,7 +54,9 @@ fn update_saves_previous_spec_unless_nothing_changed() {
     assert_eq!(object(&fixture, id).previous_spec, None);
     for replicas in [2, 3] {
         let before = object(&fixture, id).spec.clone();
-        fixture.update(id, |spec| spec.mode = ServiceMode::Replicated { replicas }).unwrap();
+        fixture
+            .update(id, |spec| spec.mode = ServiceMode::Replicated { replicas })
+            .unwrap();
         assert_eq!(object(&fixture, id).previous_spec.as_deref(), Some(&before));
         fixture.update(id, |_| {}).unwrap();
         assert_eq!(
@@ -61,10 +74,21 @@ fn outdated_version_number_is_accepted_if_only_service_status_changed() {
     let read = object(&fixture, id).clone();
     let mut written = read.clone();
     let moving = std::collections::BTreeSet::new();
-    written.rebalance = Some(Rebalance { parallelism: 1, started_at: AT, moving, moved: 0 });
-    fixture.apply(&Transaction { at: AT, writes: vec![crate::store::Write::update(written.into())] });
+    written.rebalance = Some(Rebalance {
+        parallelism: 1,
+        started_at: AT,
+        moving,
+        moved: 0,
+    });
+    fixture.apply(&Transaction {
+        at: AT,
+        writes: vec![crate::store::Write::update(written.into())],
+    });
     assert_ne!(object(&fixture, id).meta.version, read.meta.version);
-    let spec = ServiceSpec { mode: ServiceMode::Replicated { replicas: 2 }, ..read.spec.clone() };
+    let spec = ServiceSpec {
+        mode: ServiceMode::Replicated { replicas: 2 },
+        ..read.spec.clone()
+    };
     let update = |fixture: &Fixture, spec| update_service(&fixture.store, id, read.meta.version, spec, AT);
     let updated = update(&fixture, spec.clone()).unwrap();
     fixture.apply(&updated);
@@ -80,7 +104,10 @@ fn outdated_version_number_is_accepted_if_only_service_status_changed() {
 fn rollback_fails_if_service_has_no_previous_spec_or_version_is_stale() {
     let mut fixture = Fixture::new();
     let missing = ServiceId::from_bits(9);
-    assert_eq!(kind_and_message(rollback_service(&fixture.store, missing, 1, AT)).0, RefusalKind::NotFound);
+    assert_eq!(
+        kind_and_message(rollback_service(&fixture.store, missing, 1, AT)).0,
+        RefusalKind::NotFound
+    );
     let id = fixture.service(service_spec("web", 1)).unwrap();
     let version = object(&fixture, id).meta.version;
     let refusal = format!("service {id} does not have a previous spec");
@@ -90,7 +117,10 @@ fn rollback_fails_if_service_has_no_previous_spec_or_version_is_stale() {
     );
     fixture.update(id, |spec| spec.task.force_update = 1).unwrap();
     let stale = rollback_service(&fixture.store, id, version, AT);
-    assert_eq!(kind_and_message(stale), (RefusalKind::OutOfSequence, "update out of sequence".into()));
+    assert_eq!(
+        kind_and_message(stale),
+        (RefusalKind::OutOfSequence, "update out of sequence".into())
+    );
 }
 
 #[test]
@@ -102,14 +132,20 @@ fn rollback_fails_if_previous_spec_uses_network_that_was_removed() {
     let gone = remove_network(&fixture.store, net, AT).unwrap();
     fixture.apply(&gone);
     let back = rollback_service(&fixture.store, id, object(&fixture, id).meta.version, AT);
-    assert_eq!(kind_and_message(back), (RefusalKind::NotFound, format!("network {net} not found")));
+    assert_eq!(
+        kind_and_message(back),
+        (RefusalKind::NotFound, format!("network {net} not found"))
+    );
 }
 
 #[test]
 fn changing_task_spec_of_job_starts_new_iteration() {
     let mut fixture = Fixture::new();
     let mut spec = service_spec("job", 1);
-    spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 3 };
+    spec.mode = ServiceMode::ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 3,
+    };
     let id = fixture.service(spec).unwrap();
     let later = Timestamp(99);
     let change = |fixture: &mut Fixture, change: Change| {
@@ -121,16 +157,37 @@ fn changing_task_spec_of_job_starts_new_iteration() {
         assert_eq!(object(fixture, id).update, None);
         object(fixture, id).job.unwrap()
     };
-    let first = JobStatus { iteration: 0, last_execution: AT };
-    assert_eq!(change(&mut fixture, |spec| drop(spec.labels.insert("a".into(), "b".into()))), first);
-    let more = |spec: &mut ServiceSpec| {
-        spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 9 };
+    let first = JobStatus {
+        iteration: 0,
+        last_execution: AT,
     };
-    assert_eq!(change(&mut fixture, more), first, "changing the completions does not start a new iteration");
-    let second = JobStatus { iteration: 1, last_execution: later };
+    assert_eq!(
+        change(&mut fixture, |spec| drop(
+            spec.labels.insert("a".into(), "b".into())
+        )),
+        first
+    );
+    let more = |spec: &mut ServiceSpec| {
+        spec.mode = ServiceMode::ReplicatedJob {
+            max_concurrent: 2,
+            total_completions: 9,
+        };
+    };
+    assert_eq!(
+        change(&mut fixture, more),
+        first,
+        "changing the completions does not start a new iteration"
+    );
+    let second = JobStatus {
+        iteration: 1,
+        last_execution: later,
+    };
     assert_eq!(change(&mut fixture, |spec| spec.task.force_update += 1), second);
     let back = rollback_service(&fixture.store, id, object(&fixture, id).meta.version, AT).unwrap();
     fixture.apply(&back);
     let service = object(&fixture, id);
-    assert_eq!((service.job.unwrap().iteration, service.update.as_ref()), (2, None));
+    assert_eq!(
+        (service.job.unwrap().iteration, service.update.as_ref()),
+        (2, None)
+    );
 }

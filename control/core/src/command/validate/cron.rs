@@ -1,10 +1,11 @@
 //! Validation of the labels of scheduled jobs.
 
+use mesh_model::label::{SCHEDULE, SCHEDULE_TIMEOUT, Schedule};
+use mesh_model::spec::ServiceSpec;
+use mesh_model::time::Timestamp;
+
 use super::{Checked, duration, require};
-use crate::label::{SCHEDULE, SCHEDULE_TIMEOUT, Schedule};
-use crate::orchestrate::timetable::time_after;
-use crate::spec::ServiceSpec;
-use crate::time::Timestamp;
+use crate::leader::orchestrate::timetable::time_after;
 
 /// The start of 2026. A schedule must have a time under current daylight saving rules.
 const RECENT: Timestamp = Timestamp(1_767_225_600_000_000_000);
@@ -20,6 +21,13 @@ pub(super) fn check(spec: &ServiceSpec) -> Checked {
         "only a job can have a schedule; create the service with the mode replicated-job or global-job";
     require(spec.mode.is_job(), &field, reason)?;
     let matches = *schedule == Schedule::Manual || time_after(values, RECENT).is_some();
-    require(matches, &field, "no date matches; use `manual` for a job that runs only on request")?;
-    duration(values.run_timeout.unwrap_or_default(), &format!("label {SCHEDULE_TIMEOUT}"))
+    require(
+        matches,
+        &field,
+        "no date matches; use `manual` for a job that runs only on request",
+    )?;
+    duration(
+        values.run_timeout.unwrap_or_default(),
+        &format!("label {SCHEDULE_TIMEOUT}"),
+    )
 }

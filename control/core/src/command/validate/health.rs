@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use mesh_model::spec::{HealthConfig, HealthTest};
+use mesh_model::text::excerpt;
+
 use super::{Checked, duration, require, string_list, text};
-use crate::spec::{HealthConfig, HealthTest};
-use crate::text::excerpt;
 
 /// Smallest health check interval, timeout or start period. Docker has the same minimum.
 const TIME_MIN: Duration = Duration::from_millis(1);
@@ -24,8 +25,14 @@ pub(super) fn check(health: &HealthConfig) -> Checked {
         require(time >= TIME_MIN, field, "cannot be less than 1ms")?;
         duration(time, field)?;
     }
-    let retries = health.retries.is_none_or(|retries| (1..=RETRIES_MAX).contains(&retries));
-    require(retries, "health retries", format!("must be between 1 and {RETRIES_MAX}"))
+    let retries = health
+        .retries
+        .is_none_or(|retries| (1..=RETRIES_MAX).contains(&retries));
+    require(
+        retries,
+        "health retries",
+        format!("must be between 1 and {RETRIES_MAX}"),
+    )
 }
 
 fn test(test: &HealthTest) -> Checked {
@@ -57,8 +64,9 @@ fn test(test: &HealthTest) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use mesh_model::port::Port;
+
     use super::*;
-    use crate::port::Port;
 
     fn refusal(change: impl FnOnce(&mut HealthConfig)) -> Option<String> {
         let mut health = HealthConfig::default();
@@ -67,7 +75,10 @@ mod tests {
     }
 
     fn http(path: &str) -> HealthTest {
-        HealthTest::Http { port: Port::new(80).unwrap(), path: path.to_owned() }
+        HealthTest::Http {
+            port: Port::new(80).unwrap(),
+            path: path.to_owned(),
+        }
     }
 
     #[test]
@@ -75,19 +86,37 @@ mod tests {
         let micro = Some(Duration::from_micros(999));
         for (refused, field) in [
             (refusal(|health| health.interval = micro), "health interval"),
-            (refusal(|health| health.timeout = Some(Duration::ZERO)), "health timeout"),
-            (refusal(|health| health.start_period = Some(Duration::MAX)), "health start period"),
-            (refusal(|health| health.start_interval = micro), "health start interval"),
+            (
+                refusal(|health| health.timeout = Some(Duration::ZERO)),
+                "health timeout",
+            ),
+            (
+                refusal(|health| health.start_period = Some(Duration::MAX)),
+                "health start period",
+            ),
+            (
+                refusal(|health| health.start_interval = micro),
+                "health start interval",
+            ),
             (refusal(|health| health.retries = Some(0)), "health retries"),
-            (refusal(|health| health.test = HealthTest::Exec(vec![])), "health command"),
+            (
+                refusal(|health| health.test = HealthTest::Exec(vec![])),
+                "health command",
+            ),
             (
                 refusal(|health| health.test = HealthTest::Exec(vec!["a".into(), "\0".into()])),
                 "health command",
             ),
-            (refusal(|health| health.test = HealthTest::Shell(" ".into())), "health command"),
+            (
+                refusal(|health| health.test = HealthTest::Shell(" ".into())),
+                "health command",
+            ),
             (refusal(|health| health.test = http("healthz")), "health path"),
             (refusal(|health| health.test = http("/a b")), "health path"),
-            (refusal(|health| health.test = http("/a\r\nHost: b")), "health path"),
+            (
+                refusal(|health| health.test = http("/a\r\nHost: b")),
+                "health path",
+            ),
         ] {
             let refused = refused.expect(field);
             assert!(refused.contains(field), "{refused}");

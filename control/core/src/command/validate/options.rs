@@ -1,10 +1,11 @@
 //! Validation of container options, such as mounts, devices and security settings.
 
+use mesh_model::label;
+use mesh_model::port::PublishMode;
+use mesh_model::spec::{ContainerOptions, ContainerSpec, MountSource, Seccomp, ServiceSpec};
+use mesh_model::text::excerpt;
+
 use super::{AMOUNT_MAX, Checked, LABELS_BYTES_MAX, at_most, labels, require, string_list, text};
-use crate::label;
-use crate::port::PublishMode;
-use crate::spec::{ContainerOptions, ContainerSpec, MountSource, Seccomp, ServiceSpec};
-use crate::text::excerpt;
 
 /// Maximum number of mounts per service.
 const MOUNTS_MAX: usize = 256;
@@ -18,10 +19,21 @@ pub(super) fn check(spec: &ContainerSpec) -> Checked {
     for mount in &options.mounts {
         text(&mount.target, "mount target")?;
         let below_root = mount.target.starts_with('/') && mount.target != "/";
-        require(below_root, "mount target", "must be an absolute path other than /")?;
+        require(
+            below_root,
+            "mount target",
+            "must be an absolute path other than /",
+        )?;
         match &mount.source {
             MountSource::Bind { path, .. } => text(path, "mount source")?,
-            MountSource::Volume { name, driver, driver_options, labels: own, subpath, .. } => {
+            MountSource::Volume {
+                name,
+                driver,
+                driver_options,
+                labels: own,
+                subpath,
+                ..
+            } => {
                 text(name.as_deref().unwrap_or_default(), "mount source")?;
                 text(driver, "volume driver")?;
                 labels(driver_options, "volume options")?;
@@ -51,13 +63,17 @@ pub(super) fn check(spec: &ContainerSpec) -> Checked {
     }
     check_devices(options)?;
     check_security(options)?;
-    let shm_fits = options.shm_size_bytes.is_none_or(|bytes| (1..=AMOUNT_MAX).contains(&bytes));
+    let shm_fits = options
+        .shm_size_bytes
+        .is_none_or(|bytes| (1..=AMOUNT_MAX).contains(&bytes));
     require(shm_fits, "shm size", "must be between 1 byte and 8PiB")?;
     at_most(options.ulimits.len(), ENTRIES_MAX, "ulimits")?;
     at_most(spec.dns.nameservers.len(), ENTRIES_MAX, "DNS servers")?;
     labels(&options.sysctls, "sysctls")?;
     at_most(spec.hosts.len(), ENTRIES_MAX, "hosts")?;
-    spec.hosts.iter().try_for_each(|host| string_list(&host.names, "hosts"))
+    spec.hosts
+        .iter()
+        .try_for_each(|host| string_list(&host.names, "hosts"))
 }
 
 fn has_parent_component(path: &str) -> bool {
@@ -70,7 +86,10 @@ fn check_subpath(subpath: &str) -> Checked {
     require(
         is_inside,
         "volume subpath",
-        format!("{:?} must be a relative path with no '..' component", excerpt(subpath)),
+        format!(
+            "{:?} must be a relative path with no '..' component",
+            excerpt(subpath)
+        ),
     )
 }
 
@@ -83,29 +102,53 @@ fn check_devices(options: &ContainerOptions) -> Checked {
             require(
                 is_absolute,
                 "device",
-                format!("{:?} must be an absolute path with no \"..\" component", excerpt(path)),
+                format!(
+                    "{:?} must be an absolute path with no \"..\" component",
+                    excerpt(path)
+                ),
             )?;
         }
         let permissions = &device.permissions;
-        let known = "rwm".chars().filter(|letter| permissions.contains(*letter)).count();
-        let reason = format!("permissions {:?} must be a combination of r, w and m", excerpt(permissions));
+        let known = "rwm"
+            .chars()
+            .filter(|letter| permissions.contains(*letter))
+            .count();
+        let reason = format!(
+            "permissions {:?} must be a combination of r, w and m",
+            excerpt(permissions)
+        );
         require(known > 0 && known == permissions.len(), "device", reason)?;
         let target = &device.container_path;
-        let is_duplicate = options.devices[..index].iter().any(|other| other.container_path == *target);
-        require(!is_duplicate, "device", format!("two devices have the path {:?}", excerpt(target)))?;
+        let is_duplicate = options.devices[..index]
+            .iter()
+            .any(|other| other.container_path == *target);
+        require(
+            !is_duplicate,
+            "device",
+            format!("two devices have the path {:?}", excerpt(target)),
+        )?;
     }
     Ok(())
 }
 
 fn check_security(options: &ContainerOptions) -> Checked {
     if let Seccomp::Custom(profile) = &options.security.seccomp {
-        let reason = format!("size of {} bytes exceeds the limit of {LABELS_BYTES_MAX} bytes", profile.len());
+        let reason = format!(
+            "size of {} bytes exceeds the limit of {LABELS_BYTES_MAX} bytes",
+            profile.len()
+        );
         require(profile.len() <= LABELS_BYTES_MAX, "seccomp profile", reason)?;
     }
-    let Some(name) = &options.security.apparmor_profile else { return Ok(()) };
+    let Some(name) = &options.security.apparmor_profile else {
+        return Ok(());
+    };
     text(name, "AppArmor profile")?;
     let is_name = !name.is_empty() && !name.contains(char::is_control);
-    require(is_name, "AppArmor profile", format!("{:?} is not a profile name", excerpt(name)))
+    require(
+        is_name,
+        "AppArmor profile",
+        format!("{:?} is not a profile name", excerpt(name)),
+    )
 }
 
 /// Validates a service that uses the host network. Rejects the settings that need a separate network namespace.

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
+use mesh_model::id::NodeId;
+use mesh_model::object::{Node, NodeState, Silence};
+use mesh_model::spec::Role;
+use mesh_model::time::Timestamp;
+
 use super::{BOOT_GRACE, Liveness, REACHABLE_DELAY_FACTOR};
-use crate::id::NodeId;
-use crate::object::{Node, NodeState, Silence};
-use crate::spec::Role;
 use crate::store::Store;
-use crate::time::Timestamp;
 
 /// Time for which the workers that were lost together can still return to their tasks after those were replaced.
 const RETURN_GRACE: Duration = Duration::from_mins(15);
@@ -31,11 +32,20 @@ impl Liveness {
             is_worker(node) && !self.booting.contains(node) && deadline.down_at + window > now
         });
         let recent: Vec<_> = recent.collect();
-        if recent.len() <= self.deadlines.keys().filter(|node| is_worker(node)).count().max(1) {
+        if recent.len()
+            <= self
+                .deadlines
+                .keys()
+                .filter(|node| is_worker(node))
+                .count()
+                .max(1)
+        {
             return;
         }
         let wait = BOOT_GRACE.max(self.replace_after.saturating_mul(REACHABLE_DELAY_FACTOR));
-        let new = recent.into_iter().filter(|(node, _)| !self.lost_together.contains(node));
+        let new = recent
+            .into_iter()
+            .filter(|(node, _)| !self.lost_together.contains(node));
         let postponed = new.map(|(node, deadline)| {
             deadline.down_at = deadline.down_at.max(deadline.last_seen + wait);
             (*node, deadline.down_at)

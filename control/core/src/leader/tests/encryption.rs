@@ -2,14 +2,16 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use mesh_model::assignment::PeerView;
+use mesh_model::encryption::{Stage, is_assigned_number};
+use mesh_model::engine_info::EngineInfo;
+use mesh_model::label::ENCRYPTION;
+use mesh_model::spec::Role;
+
 use super::*;
-use crate::assignment::PeerView;
 use crate::command::JoinNode;
-use crate::dispatch::{NodeDirectory, full};
-use crate::encryption::{Stage, is_assigned_number};
-use crate::engine_info::EngineInfo;
-use crate::label::ENCRYPTION;
-use crate::spec::Role;
+use crate::features::encryption::{tunnel_only_nodes, wants_encryption};
+use crate::leader::dispatch::{NodeDirectory, full};
 
 const HOME: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 5);
 
@@ -28,16 +30,32 @@ fn report(cluster: &mut VirtualCluster, number: u128, info: &EngineInfo) {
 /// Makes nodes 1 and 2 apply the current stage, and returns the stage that follows.
 fn apply(cluster: &mut VirtualCluster, unreachable_peers: Vec<Ipv4Addr>) -> Stage {
     let stage = cluster.store.encryption();
-    let info = EngineInfo { encryption_stage: Some(stage), ..EngineInfo::default() };
+    let info = EngineInfo {
+        encryption_stage: Some(stage),
+        ..EngineInfo::default()
+    };
     report(cluster, 1, &info);
-    assert_eq!(cluster.store.encryption(), stage, "the leader must wait for node 2");
-    report(cluster, 2, &EngineInfo { unreachable_peers, ..info });
+    assert_eq!(
+        cluster.store.encryption(),
+        stage,
+        "the leader must wait for node 2"
+    );
+    report(
+        cluster,
+        2,
+        &EngineInfo {
+            unreachable_peers,
+            ..info
+        },
+    );
     cluster.store.encryption()
 }
 
 fn encrypted(nodes: u32) -> VirtualCluster {
     let mut init = init_request();
-    init.spec.labels.extend([(ENCRYPTION.to_owned(), "on".to_owned())]);
+    init.spec
+        .labels
+        .extend([(ENCRYPTION.to_owned(), "on".to_owned())]);
     VirtualCluster::with(init, nodes, 1)
 }
 
@@ -70,13 +88,16 @@ fn encryption_switch_waits_for_live_nodes() {
     cluster.new_leader();
     assert_eq!(apply(&mut cluster, vec![]), Stage::On);
     cluster.update_cluster(|spec| spec.labels = [].into()).unwrap();
-    assert!(cluster.store.wants_encryption());
+    assert!(wants_encryption(&cluster.store));
     assert_eq!(switch(&mut cluster, "off"), Ok(Stage::Releasing));
     assert_eq!(apply(&mut cluster, vec![]), Stage::Decrypting);
     assert_eq!(apply(&mut cluster, vec![]), Stage::Off);
     assert_eq!(
         peer(&cluster, 3),
-        PeerView { is_unproven: peer(&cluster, 3).is_unproven, ..PeerView::at(join_request(3).addr) }
+        PeerView {
+            is_unproven: peer(&cluster, 3).is_unproven,
+            ..PeerView::at(join_request(3).addr)
+        }
     );
 }
 
@@ -111,7 +132,13 @@ fn init_encrypts_for_public_or_ipv6_address() {
 #[test]
 fn plaintext_cluster_refuses_join_behind_nat() {
     let mut cluster = VirtualCluster::new(1, 1);
-    assert!(cluster.join(behind_nat(2)).unwrap_err().to_string().contains("swarm update --encryption on"));
+    assert!(
+        cluster
+            .join(behind_nat(2))
+            .unwrap_err()
+            .to_string()
+            .contains("swarm update --encryption on")
+    );
     let mut multi_homed = behind_nat(2);
     multi_homed.description.addresses.push([203, 0, 113, 2].into());
     cluster.join(multi_homed).unwrap();
@@ -129,8 +156,16 @@ fn nodes_behind_nat_share_private_address() {
     assert_eq!(second.addresses, [HOME, [203, 0, 113, 3].into()]);
     assert_eq!(second.candidates, [HOME]);
     let status = &cluster.node(node(3)).status;
-    assert_eq!((status.state, status.addr, &*status.message), (NodeState::Ready, second.address, ""));
-    assert!(switch(&mut cluster, "off").unwrap_err().to_string().contains("n2, n3"));
+    assert_eq!(
+        (status.state, status.addr, &*status.message),
+        (NodeState::Ready, second.address, "")
+    );
+    assert!(
+        switch(&mut cluster, "off")
+            .unwrap_err()
+            .to_string()
+            .contains("n2, n3")
+    );
     let promoted = cluster.update_node(node(2), |spec| spec.role = Role::Manager);
     assert!(matches!(promoted, Err(Refusal::ManagerBehindNat { .. })));
 }
@@ -139,7 +174,13 @@ fn nodes_behind_nat_share_private_address() {
 fn early_rejoin_is_refused_instead_of_numbered() {
     let (mut again, address) = (join_request(3), join_request(2).data_path_addr);
     (again.data_path_addr, again.source) = (address, Some(address));
-    assert!(encrypted(2).join(again).unwrap_err().to_string().contains("is the address of node"));
+    assert!(
+        encrypted(2)
+            .join(again)
+            .unwrap_err()
+            .to_string()
+            .contains("is the address of node")
+    );
 }
 
 #[test]
@@ -150,7 +191,10 @@ fn number_is_assigned_once_after_address_change() {
         cluster.set_address(node(2), address);
         cluster.run_for(SOON);
         assert_eq!(peer(&cluster, 2).address, IpAddr::from([240, 0, 0, 2]));
-        assert_eq!(cluster.node(node(2)).status.data_path_addr == address, !is_assigned_number(address));
+        assert_eq!(
+            cluster.node(node(2)).status.data_path_addr == address,
+            !is_assigned_number(address)
+        );
         assert_eq!(peer(&cluster, 1).address, join_request(1).addr);
     }
 }
@@ -162,16 +206,25 @@ fn number_of_down_node_needs_proof() {
         let mut cluster = encrypted(2);
         cluster.silence(node(2));
         until(&mut cluster, 2, NodeState::Down).unwrap();
-        cluster.join(JoinNode { addr, data_path_addr: addr, source, ..join_request(3) }).unwrap();
+        cluster
+            .join(JoinNode {
+                addr,
+                data_path_addr: addr,
+                source,
+                ..join_request(3)
+            })
+            .unwrap();
         cluster.run_for(SOON);
-        assert_eq!(cluster.store.tunnel_only_nodes(), [numbered]);
+        assert_eq!(tunnel_only_nodes(&cluster.store), [numbered]);
     }
 }
 
 #[test]
 fn public_key_of_another_node_is_ignored() {
-    let key =
-        |end| EngineInfo { public_keys: vec![format!("{}{end}", "B".repeat(41))], ..EngineInfo::default() };
+    let key = |end| EngineInfo {
+        public_keys: vec![format!("{}{end}", "B".repeat(41))],
+        ..EngineInfo::default()
+    };
     let mut cluster = encrypted(2);
     report(&mut cluster, 1, &key("AA="));
     report(&mut cluster, 1, &EngineInfo::default());
@@ -180,7 +233,10 @@ fn public_key_of_another_node_is_ignored() {
     *join.description.engine = key("AA=");
     cluster.join(join).unwrap();
     cluster.run_for(SOON);
-    assert_eq!([1, 2, 3].map(|number| peer(&cluster, number).public_keys.len()), [1, 0, 0]);
+    assert_eq!(
+        [1, 2, 3].map(|number| peer(&cluster, number).public_keys.len()),
+        [1, 0, 0]
+    );
     assert!(cluster.node(node(2)).status.message.contains("public key"));
 }
 
@@ -188,14 +244,20 @@ fn public_key_of_another_node_is_ignored() {
 fn encrypted_network_marks_ingress_endpoint() {
     let mut cluster = VirtualCluster::new(1, 1);
     let mut network = network_spec("private");
-    network.labels.extend([(crate::label::ENCRYPTED.to_owned(), String::new())]);
+    network
+        .labels
+        .extend([(mesh_model::label::ENCRYPTED.to_owned(), String::new())]);
     let network = cluster.create_network(network).unwrap();
     let mut spec = service_spec("web", 1);
     spec.task.networks = vec![attachment(network)];
-    spec.endpoint.ports = vec![crate::dispatch::tests::ingress_port(80)];
+    spec.endpoint.ports = vec![crate::leader::dispatch::tests::ingress_port(80)];
     cluster.create_service(spec).unwrap();
     cluster.run_for(SOON);
     let endpoints = &cluster.agent(node(1)).set().endpoints;
     assert_eq!(endpoints.len(), 2);
-    assert!(endpoints.values().all(|view| view.is_encrypted == (view.network != network)));
+    assert!(
+        endpoints
+            .values()
+            .all(|view| view.is_encrypted == (view.network != network))
+    );
 }

@@ -51,7 +51,21 @@ fn store_history_is_unchanged_if_log_entry_is_replayed_again() {
     assert_eq!(history.at(log[1].0).unwrap().nodes().count(), 2);
     let mut nothing = History::default();
     nothing.replay(log[0].0, &log[0].1);
-    assert!(nothing.newest().is_none(), "changes without a base state should be ignored");
+    assert!(
+        nothing.newest().is_none(),
+        "changes without a base state should be ignored"
+    );
+}
+
+#[test]
+fn history_of_empty_commits_is_bounded() {
+    let (store, _) = store_with_log(2);
+    let mut history = History::new(&store);
+    let first = store.index();
+    for index in (first + 1..).take(HISTORY_CHANGES + 1) {
+        history.replay(index, &[]);
+    }
+    assert!(history.at(first).is_none() && history.at(first + 1).is_some());
 }
 
 #[test]
@@ -61,10 +75,16 @@ fn oldest_history_entries_are_evicted_when_there_are_too_many_changes() {
     let first = store.index();
     let mut push = |history: &mut History, times: usize| {
         let index = store.index() + 1;
-        let mut node = crate::object::Node::clone(store.node(node(1)).unwrap());
+        let mut node = mesh_model::object::Node::clone(store.node(node(1)).unwrap());
         node.spec.labels.insert("n".to_owned(), index.to_string());
-        let write = Write::Put { object: node.into(), expect: crate::store::Expect::Any };
-        let transaction = Transaction { at: Timestamp(1), writes: vec![write; times] };
+        let write = Write::Put {
+            object: node.into(),
+            expect: crate::store::Expect::Any,
+        };
+        let transaction = Transaction {
+            at: Timestamp(1),
+            writes: vec![write; times],
+        };
         let changes = store.apply(index, &transaction).unwrap();
         history.replay(index, &changes);
         index
@@ -90,11 +110,22 @@ fn oldest_history_entries_are_evicted_when_byte_limit_is_exceeded() {
     let mut history = History::new(&store);
     let first = store.index();
     for index in first + 1..=first + 100 {
-        let mut node = crate::object::Node::clone(store.node(node(1)).unwrap());
+        let mut node = mesh_model::object::Node::clone(store.node(node(1)).unwrap());
         node.description.engine_version = "x".repeat(1 << 20);
         node.status.message = index.to_string();
-        let write = Write::Put { object: node.into(), expect: crate::store::Expect::Any };
-        let changes = store.apply(index, &Transaction { at: Timestamp(1), writes: vec![write] }).unwrap();
+        let write = Write::Put {
+            object: node.into(),
+            expect: crate::store::Expect::Any,
+        };
+        let changes = store
+            .apply(
+                index,
+                &Transaction {
+                    at: Timestamp(1),
+                    writes: vec![write],
+                },
+            )
+            .unwrap();
         history.replay(index, &changes);
     }
     assert!(history.at(first + 50).is_none() && history.at(first + 90).is_some());
@@ -104,11 +135,11 @@ fn oldest_history_entries_are_evicted_when_byte_limit_is_exceeded() {
 fn earlier_states_of_store_are_reconstructed_exactly_from_history() {
     let mut cluster = VirtualCluster::new(3, 8);
     let mut spec = service_spec("web", 5);
-    spec.endpoint.ports = vec![crate::port::PublishedPort {
+    spec.endpoint.ports = vec![mesh_model::port::PublishedPort {
         published: None,
-        target: crate::port::Port::new(80).unwrap(),
-        protocol: crate::port::Protocol::Tcp,
-        mode: crate::port::PublishMode::Ingress,
+        target: mesh_model::port::Port::new(80).unwrap(),
+        protocol: mesh_model::port::Protocol::Tcp,
+        mode: mesh_model::port::PublishMode::Ingress,
     }];
     let service = cluster.create_service(spec).unwrap();
     let mut seen = Vec::new();
@@ -117,7 +148,9 @@ fn earlier_states_of_store_are_reconstructed_exactly_from_history() {
         seen.push(cluster.store.clone());
         match round {
             0 => drop(cluster.create_service(service_spec("other", 4)).unwrap()),
-            1 => cluster.update_service(service, |spec| spec.endpoint.ports.clear()).unwrap(),
+            1 => cluster
+                .update_service(service, |spec| spec.endpoint.ports.clear())
+                .unwrap(),
             2 => cluster.remove_node(node(3), true).unwrap(),
             3 => drop(cluster.create_network(network_spec("net")).unwrap()),
             4 => cluster.remove_service(service).unwrap(),
@@ -132,7 +165,11 @@ fn earlier_states_of_store_are_reconstructed_exactly_from_history() {
         assert!(back.services().eq(then.services()) && back.tasks().eq(then.tasks()));
         for number in 1..=4 {
             let [back, then] = [&back, &then].map(|store| {
-                crate::dispatch::full(store, node(number), &crate::dispatch::NodeDirectory::of(store))
+                crate::leader::dispatch::full(
+                    store,
+                    node(number),
+                    &crate::leader::dispatch::NodeDirectory::of(store),
+                )
             });
             assert_eq!(back, then, "node {number}");
         }
@@ -145,7 +182,9 @@ fn history_of_new_leader_ends_at_same_raft_index_as_its_store() {
     let whole = replayed(&log);
     let first = log[0].0;
     let led = |store: &Store, known: usize| {
-        Leader::new(store, replayed(&log[..known]), Timestamp(1)).history().clone()
+        Leader::new(store, replayed(&log[..known]), Timestamp(1))
+            .history()
+            .clone()
     };
     // Check that a new leader's change history and its store end at the same Raft log index. Each test case has three
     // numbers:
@@ -159,7 +198,10 @@ fn history_of_new_leader_ends_at_same_raft_index_as_its_store() {
         let history = led(&store, known);
         assert_eq!(history.newest().unwrap().digest(), store.digest());
         assert_eq!(history.newest().unwrap().index(), store.index());
-        assert_eq!(history.at(first).unwrap().digest(), whole.at(first).unwrap().digest());
+        assert_eq!(
+            history.at(first).unwrap().digest(),
+            whole.at(first).unwrap().digest()
+        );
     }
     // Check that a new leader discards a change history that lags behind its store. Here, the store has applied eight
     // log entries, but the history contains only the first five.

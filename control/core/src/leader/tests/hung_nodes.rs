@@ -1,9 +1,10 @@
 //! Tests of nodes that stop applying updates from the leader. Before a task is stopped, the leader waits for the nodes
 //! to remove it from their load balancers, so a hung node delays the stop.
 
+use mesh_model::id::ServiceId;
+
 use super::super::departure_tracker::DEREGISTER_WITHIN;
 use super::*;
-use crate::id::ServiceId;
 
 /// Returns a three-node cluster with a nine-replica service on an overlay network.
 fn cluster() -> (VirtualCluster, ServiceId) {
@@ -11,7 +12,9 @@ fn cluster() -> (VirtualCluster, ServiceId) {
     let mut spec = service_spec("web", 9);
     spec.task.networks = vec![attachment(cluster.create_network(network_spec("net")).unwrap())];
     let web = cluster.create_service(spec).unwrap();
-    cluster.run_until(secs(60), |cluster| cluster.running(web) == 9).unwrap();
+    cluster
+        .run_until(secs(60), |cluster| cluster.running(web) == 9)
+        .unwrap();
     cluster.run_for(SOON);
     (cluster, web)
 }
@@ -21,7 +24,10 @@ fn cluster() -> (VirtualCluster, ServiceId) {
 fn scale_down_times_out(cluster: &mut VirtualCluster, web: ServiceId, replicas: u32) -> bool {
     cluster.scale_service(web, replicas).unwrap();
     let gone = |cluster: &VirtualCluster| {
-        let left = cluster.store.service_tasks(web).filter(|task| !task.status.state.is_final());
+        let left = cluster
+            .store
+            .service_tasks(web)
+            .filter(|task| !task.status.state.is_final());
         left.count() == usize::try_from(replicas).unwrap()
     };
     let took = cluster.run_until(secs(60), gone).unwrap();
@@ -36,10 +42,16 @@ fn scaling_down_does_not_wait_again_for_node_that_is_still_hung() {
     cluster.set_stuck(node(3), true);
     assert!(scale_down_times_out(&mut cluster, web, 8));
     cluster.repeat_applied(node(3));
-    assert!(!scale_down_times_out(&mut cluster, web, 7), "repeating an old version is not catching up");
+    assert!(
+        !scale_down_times_out(&mut cluster, web, 7),
+        "repeating an old version is not catching up"
+    );
     cluster.describe(node(3), |_| {});
     cluster.run_for(SOON);
-    assert!(!scale_down_times_out(&mut cluster, web, 6), "opening a new session is not catching up");
+    assert!(
+        !scale_down_times_out(&mut cluster, web, 6),
+        "opening a new session is not catching up"
+    );
     cluster.set_stuck(node(3), false);
     cluster.run_for(SOON);
     cluster.set_stuck(node(3), true);

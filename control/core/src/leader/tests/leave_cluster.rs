@@ -17,7 +17,11 @@ fn tasks_are_replaced_immediately_when_their_node_leaves() {
     assert_eq!(tasks_on(&cluster, 2).len(), 2);
     cluster.leave_cluster(node(2)).unwrap();
     let moved = |cluster: &VirtualCluster| {
-        cluster.running(service) == 4 && cluster.live(service).iter().all(|task| task.node == Some(node(1)))
+        cluster.running(service) == 4
+            && cluster
+                .live(service)
+                .iter()
+                .all(|task| task.node == Some(node(1)))
     };
     let took = cluster.run_until(secs(1), moved).unwrap();
     assert!(took < Duration::from_millis(200), "{took:?}");
@@ -29,8 +33,15 @@ fn tasks_are_replaced_immediately_when_their_node_leaves() {
         "the tasks should be orphaned, since no agent will stop them"
     );
     cluster.run_for(secs(60));
-    assert_eq!(state(&cluster, 2), NodeState::Disconnected, "a node that left must not be marked down");
-    assert!(cluster.agent(node(1)).set().peers.keys().eq([&node(1)]), "the node should no longer be a peer");
+    assert_eq!(
+        state(&cluster, 2),
+        NodeState::Disconnected,
+        "a node that left must not be marked down"
+    );
+    assert!(
+        cluster.agent(node(1)).set().peers.keys().eq([&node(1)]),
+        "the node should no longer be a peer"
+    );
     cluster.check_assignments();
     cluster.remove_node(node(2), false).unwrap();
 }
@@ -58,7 +69,10 @@ fn late_heartbeat_does_not_revive_node_that_left() {
     let actions = commit(&mut leader, &mut store, &left, now, &mut entropy);
     assert_eq!(actions.close, [(SessionId::from_bits(7), SessionEnd::Left)]);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
-    let late = Event::Heartbeat { node: node(1), session: SessionId::from_bits(7) };
+    let late = Event::Heartbeat {
+        node: node(1),
+        session: SessionId::from_bits(7),
+    };
     let actions = leader.step(late, now, &mut entropy);
     assert_eq!((actions.propose.len(), actions.close.len()), (0, 1));
     assert_eq!(store.node(node(1)).unwrap().status.state, NodeState::Disconnected);
@@ -73,6 +87,9 @@ fn node_that_left_cluster_remains_disconnected_after_new_leader_is_elected() {
     cluster.new_leader();
     cluster.run_for(secs(10));
     assert_eq!(state(&cluster, 3), NodeState::Disconnected);
-    assert_eq!(tasks_on(&cluster, 3), [(TaskState::Shutdown, TaskState::Orphaned)]);
+    assert_eq!(
+        tasks_on(&cluster, 3),
+        [(TaskState::Shutdown, TaskState::Orphaned)]
+    );
     assert_eq!(cluster.running(service), 3);
 }

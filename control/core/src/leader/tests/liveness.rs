@@ -1,15 +1,22 @@
 //! Tests of heartbeats, node states and the replacement of tasks on down nodes.
 
+use mesh_model::label::MOVE_WITHOUT_DATA;
+
 use super::*;
-use crate::label::MOVE_WITHOUT_DATA;
 use crate::testing::volume;
 
 #[test]
 fn heartbeats_keep_node_ready_without_writing_to_the_store() {
     let mut cluster = VirtualCluster::new(2, 1);
-    assert_eq!((state(&cluster, 1), state(&cluster, 2)), (NodeState::Ready, NodeState::Ready));
+    assert_eq!(
+        (state(&cluster, 1), state(&cluster, 2)),
+        (NodeState::Ready, NodeState::Ready)
+    );
     cluster.run_for(secs(600));
-    assert_eq!((state(&cluster, 1), state(&cluster, 2)), (NodeState::Ready, NodeState::Ready));
+    assert_eq!(
+        (state(&cluster, 1), state(&cluster, 2)),
+        (NodeState::Ready, NodeState::Ready)
+    );
     assert_eq!(
         cluster.node(node(2)).meta.version,
         cluster.node(node(1)).meta.version.max(4),
@@ -57,7 +64,11 @@ fn node_that_announces_restart_stays_ready_for_thirty_seconds() {
     cluster.resume(node(2));
     cluster.run_for(secs(10));
     assert_eq!(
-        cluster.live(service).iter().map(|task| task.id).collect::<Vec<_>>(),
+        cluster
+            .live(service)
+            .iter()
+            .map(|task| task.id)
+            .collect::<Vec<_>>(),
         tasks,
         "nothing was replaced"
     );
@@ -67,7 +78,10 @@ fn node_that_announces_restart_stays_ready_for_thirty_seconds() {
     cluster.run_for(secs(1));
     cluster.new_leader();
     let took = until(&mut cluster, 2, NodeState::Down).unwrap() + secs(1);
-    assert!(took >= RESTART_GRACE && took < RESTART_GRACE + secs(1), "{took:?}");
+    assert!(
+        took >= RESTART_GRACE && took < RESTART_GRACE + secs(1),
+        "{took:?}"
+    );
 }
 
 #[test]
@@ -80,7 +94,10 @@ fn new_leader_waits_full_grace_period_before_marking_node_down() {
     cluster.new_leader();
     let took = until(&mut cluster, 3, NodeState::Down).unwrap();
     assert!(took >= TAKEOVER_GRACE, "{took:?}");
-    assert_eq!((state(&cluster, 1), state(&cluster, 2)), (NodeState::Ready, NodeState::Down));
+    assert_eq!(
+        (state(&cluster, 1), state(&cluster, 2)),
+        (NodeState::Ready, NodeState::Down)
+    );
 }
 
 #[test]
@@ -91,7 +108,10 @@ fn frozen_leader_does_not_mark_nodes_down_when_it_resumes() {
     cluster.now = cluster.now + secs(60);
     cluster.run_for(SOON);
     assert!((1..=3).all(|number| state(&cluster, number) == NodeState::Ready));
-    assert!(cluster.store.nodes().all(|node| node.meta.version < 10), "no node should have been marked down");
+    assert!(
+        cluster.store.nodes().all(|node| node.meta.version < 10),
+        "no node should have been marked down"
+    );
 }
 
 #[test]
@@ -109,7 +129,14 @@ fn leader_outage_does_not_trigger_task_replacement() {
         }
         cluster.resume(node(2));
         cluster.run_for(secs(10));
-        assert_eq!(cluster.live(service).iter().map(|task| task.id).collect::<Vec<_>>(), tasks);
+        assert_eq!(
+            cluster
+                .live(service)
+                .iter()
+                .map(|task| task.id)
+                .collect::<Vec<_>>(),
+            tasks
+        );
     }
 }
 
@@ -127,22 +154,33 @@ fn new_node_is_marked_down_if_it_never_connects_to_leader() {
         let Some(next) = wake_at else { break };
         // Advance to the leader's next timer and send a heartbeat from node 1, so that only node 2 times out.
         at = next.max(at);
-        let beat = Event::Heartbeat { node: node(1), session: SessionId::from_bits(7) };
+        let beat = Event::Heartbeat {
+            node: node(1),
+            session: SessionId::from_bits(7),
+        };
         actions = leader.step(beat, at, &mut entropy);
     }
-    let (down, _) =
-        seen.iter().find(|(_, state)| *state == NodeState::Down).expect("the node should eventually be down");
+    let (down, _) = seen
+        .iter()
+        .find(|(_, state)| *state == NodeState::Down)
+        .expect("the node should eventually be down");
     assert!(down.since(now) >= TAKEOVER_GRACE, "{seen:?}");
 }
 
 #[test]
 fn closed_session_marks_node_down_only_after_timeout() {
     let (mut leader, mut store, mut entropy, now) = single_node_leader();
-    let ended = Event::SessionClosed { node: node(1), session: SessionId::from_bits(7) };
+    let ended = Event::SessionClosed {
+        node: node(1),
+        session: SessionId::from_bits(7),
+    };
     let actions = leader.step(ended, now, &mut entropy);
     assert!(actions.propose.is_empty());
     let again = leader.step(opened(1, 8), now + secs(3), &mut entropy);
-    assert!(again.propose.is_empty(), "reconnecting in time should not change the node's state");
+    assert!(
+        again.propose.is_empty(),
+        "reconnecting in time should not change the node's state"
+    );
     let actions = leader.step(Event::Wake, again.wake_at.unwrap(), &mut entropy);
     assert_eq!(actions.propose.len(), 1);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
@@ -156,7 +194,10 @@ fn node_that_is_down_becomes_ready_after_heartbeat_on_existing_session() {
     let actions = leader.step(Event::Wake, silence, &mut entropy);
     settle(&mut leader, &mut store, actions, silence, &mut entropy);
     assert_eq!(store.node(node(1)).unwrap().status.state, NodeState::Down);
-    let beat = Event::Heartbeat { node: node(1), session: SessionId::from_bits(7) };
+    let beat = Event::Heartbeat {
+        node: node(1),
+        session: SessionId::from_bits(7),
+    };
     let actions = leader.step(beat, silence + secs(9), &mut entropy);
     assert!(actions.close.is_empty());
     settle(&mut leader, &mut store, actions, silence, &mut entropy);
@@ -167,14 +208,38 @@ fn node_that_is_down_becomes_ready_after_heartbeat_on_existing_session() {
 fn late_heartbeat_does_not_shorten_grace_period_of_restarting_node() {
     let (mut leader, mut store, mut entropy, now) = single_node_leader();
     let session = SessionId::from_bits(7);
-    let actions = leader.step(Event::RestartAnnounced { node: node(1), session }, now, &mut entropy);
+    let actions = leader.step(
+        Event::RestartAnnounced {
+            node: node(1),
+            session,
+        },
+        now,
+        &mut entropy,
+    );
     settle(&mut leader, &mut store, actions, now, &mut entropy);
     // Simulate a delayed heartbeat that arrives after node 1 has announced its restart. Then close the node's session.
-    leader.step(Event::Heartbeat { node: node(1), session }, now, &mut entropy);
-    let actions = leader.step(Event::SessionClosed { node: node(1), session }, now, &mut entropy);
+    leader.step(
+        Event::Heartbeat {
+            node: node(1),
+            session,
+        },
+        now,
+        &mut entropy,
+    );
+    let actions = leader.step(
+        Event::SessionClosed {
+            node: node(1),
+            session,
+        },
+        now,
+        &mut entropy,
+    );
     let due = actions.wake_at.unwrap();
     assert!(due.since(now) >= RESTART_GRACE, "{due:?}");
-    let forged = Event::RestartAnnounced { node: node(1), session: SessionId::from_bits(9) };
+    let forged = Event::RestartAnnounced {
+        node: node(1),
+        session: SessionId::from_bits(9),
+    };
     assert_eq!(
         leader.step(forged, now + secs(9), &mut entropy).wake_at,
         Some(due),
@@ -193,9 +258,17 @@ fn mass_node_failure_is_recorded_in_few_raft_entries() {
         cluster.silence(node(number));
     }
     cluster.run_for(secs(5));
-    let down = cluster.store.nodes().filter(|node| node.status.state == NodeState::Down).count();
+    let down = cluster
+        .store
+        .nodes()
+        .filter(|node| node.status.state == NodeState::Down)
+        .count();
     assert_eq!(down, 99);
-    assert!(cluster.applied - applied <= 20, "{} log entries", cluster.applied - applied);
+    assert!(
+        cluster.applied - applied <= 20,
+        "{} log entries",
+        cluster.applied - applied
+    );
 }
 
 #[test]
@@ -229,8 +302,12 @@ fn tasks_on_down_node_are_replaced_after_ten_seconds() {
     );
 
     cluster.silence(node(3));
-    let moved =
-        |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node != Some(node(3)));
+    let moved = |cluster: &VirtualCluster| {
+        cluster
+            .live(service)
+            .iter()
+            .all(|task| task.node != Some(node(3)))
+    };
     let took = cluster.run_until(secs(20), moved).unwrap();
     assert!((secs(9)..secs(11)).contains(&took), "{took:?}");
     cluster.check_assignments();
@@ -244,7 +321,9 @@ fn task_with_volume_is_not_replaced_while_its_node_is_down() {
     let mut cluster = VirtualCluster::new(3, 1);
     let mut create = |name: &str, labels: &[(&str, &str)]| {
         let mut spec = service_spec(name, 1);
-        let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+        let labels = labels
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         spec.labels.extend(labels);
         spec.task.container.options.mounts = vec![volume(name)];
         spec.task.placement.constraints = vec!["node.role==worker".parse().unwrap()];
@@ -262,7 +341,11 @@ fn task_with_volume_is_not_replaced_while_its_node_is_down() {
         if waits {
             cluster.resume(home);
             cluster.run_for(secs(5));
-            assert_eq!(task(&cluster, service).id, before.id, "the task should survive its node's outage");
+            assert_eq!(
+                task(&cluster, service).id,
+                before.id,
+                "the task should survive its node's outage"
+            );
             cluster.silence(home);
             cluster.run_for(secs(60));
             cluster.remove_node(home, true).unwrap();
@@ -276,15 +359,34 @@ fn task_with_volume_is_not_replaced_while_its_node_is_down() {
 
 #[test]
 fn invalid_data_path_address_is_ignored() {
-    for wrong in ["::1", "0.0.0.0", "127.0.0.1", "255.255.255.255", "224.0.0.1", "192.0.2.1"] {
+    for wrong in [
+        "::1",
+        "0.0.0.0",
+        "127.0.0.1",
+        "255.255.255.255",
+        "224.0.0.1",
+        "192.0.2.1",
+    ] {
         let (mut leader, mut store, mut entropy, now) = single_node_leader();
         let joined = command::join_node(&store, join_request(2), now).unwrap();
         let actions = commit(&mut leader, &mut store, &joined, now, &mut entropy);
         settle(&mut leader, &mut store, actions, now, &mut entropy);
         let good = store.node(node(2)).unwrap().status.data_path_addr;
         let other = store.node(node(1)).unwrap().status.data_path_addr;
-        let reported = if wrong == "192.0.2.1" { other } else { wrong.parse().unwrap() };
-        let Event::SessionOpened { description, addr, held, .. } = opened(2, 9) else { unreachable!() };
+        let reported = if wrong == "192.0.2.1" {
+            other
+        } else {
+            wrong.parse().unwrap()
+        };
+        let Event::SessionOpened {
+            description,
+            addr,
+            held,
+            ..
+        } = opened(2, 9)
+        else {
+            unreachable!()
+        };
         let event = Event::SessionOpened {
             node: node(2),
             session: SessionId::from_bits(9),
@@ -298,7 +400,11 @@ fn invalid_data_path_address_is_ignored() {
         assert!(actions.close.is_empty(), "the session should stay open");
         settle(&mut leader, &mut store, actions, now, &mut entropy);
         let status = &store.node(node(2)).unwrap().status;
-        assert_eq!((status.state, status.data_path_addr), (NodeState::Ready, good), "{reported}");
+        assert_eq!(
+            (status.state, status.data_path_addr),
+            (NodeState::Ready, good),
+            "{reported}"
+        );
         assert!(status.message.contains("data path address"), "{}", status.message);
     }
 }
@@ -310,8 +416,13 @@ fn tasks_of_global_service_survive_a_short_node_outage() {
     spec.mode = ServiceMode::Global;
     let service = cluster.create_service(spec).unwrap();
     cluster.run_for(SOON);
-    let tasks =
-        |cluster: &VirtualCluster| cluster.live(service).iter().map(|task| task.id).collect::<Vec<_>>();
+    let tasks = |cluster: &VirtualCluster| {
+        cluster
+            .live(service)
+            .iter()
+            .map(|task| task.id)
+            .collect::<Vec<_>>()
+    };
     let before = tasks(&cluster);
     cluster.silence(node(3));
     until(&mut cluster, 3, NodeState::Down).unwrap();
@@ -327,11 +438,17 @@ fn tasks_of_unresponsive_node_are_replaced_after_configured_delay() {
     let mut cluster = VirtualCluster::new(2, 1);
     let service = cluster.create_service(service_spec("web", 2)).unwrap();
     cluster.run_for(SOON);
-    cluster.update_cluster(|spec| spec.replace_after = secs(30)).unwrap();
+    cluster
+        .update_cluster(|spec| spec.replace_after = secs(30))
+        .unwrap();
     cluster.run_for(SOON);
     cluster.silence(node(2));
-    let moved =
-        |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node == Some(node(1)));
+    let moved = |cluster: &VirtualCluster| {
+        cluster
+            .live(service)
+            .iter()
+            .all(|task| task.node == Some(node(1)))
+    };
     let took = cluster.run_until(secs(60), moved).unwrap();
     assert!((secs(29)..secs(31)).contains(&took), "{took:?}");
 }
@@ -350,14 +467,25 @@ fn changed_task_replacement_delay_applies_to_already_unresponsive_nodes() {
             cluster.new_leader();
             cluster.run_for(secs(1));
         }
-        let moved =
-            |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node == Some(node(1)));
-        cluster.update_cluster(|spec| spec.replace_after = secs(60)).unwrap();
+        let moved = |cluster: &VirtualCluster| {
+            cluster
+                .live(service)
+                .iter()
+                .all(|task| task.node == Some(node(1)))
+        };
+        cluster
+            .update_cluster(|spec| spec.replace_after = secs(60))
+            .unwrap();
         cluster.run_for((begun + secs(40)).since(cluster.now));
         assert!(!moved(&cluster), "the longer delay should apply");
-        cluster.update_cluster(|spec| spec.replace_after = secs(45)).unwrap();
+        cluster
+            .update_cluster(|spec| spec.replace_after = secs(45))
+            .unwrap();
         let took = cluster.run_until(secs(60), moved).unwrap();
-        assert!((secs(4)..secs(6)).contains(&took), "{took:?}, {is_down}, {new_leader}");
+        assert!(
+            (secs(4)..secs(6)).contains(&took),
+            "{took:?}, {is_down}, {new_leader}"
+        );
     }
 }
 
@@ -370,16 +498,35 @@ fn unschedulable_node_keeps_tasks_but_gets_no_new_ones() {
     cluster.report_unschedulable(node(2), "disk is unresponsive");
     cluster.run_for(SOON);
     let status = &cluster.node(node(2)).status;
-    assert_eq!((status.state, status.message.as_str()), (NodeState::Unknown, "disk is unresponsive"));
-    cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 5 }).unwrap();
+    assert_eq!(
+        (status.state, status.message.as_str()),
+        (NodeState::Unknown, "disk is unresponsive")
+    );
+    cluster
+        .update_service(service, |spec| {
+            spec.mode = ServiceMode::Replicated { replicas: 5 }
+        })
+        .unwrap();
     cluster.run_for(secs(60));
     let there = |cluster: &VirtualCluster| {
-        cluster.live(service).into_iter().filter(|task| task.node == Some(node(2))).count()
+        cluster
+            .live(service)
+            .into_iter()
+            .filter(|task| task.node == Some(node(2)))
+            .count()
     };
     assert_eq!((cluster.running(service), there(&cluster)), (5, 1));
-    assert!(before.iter().all(|old| cluster.live(service).iter().any(|task| task.id == old.id)));
+    assert!(
+        before
+            .iter()
+            .all(|old| cluster.live(service).iter().any(|task| task.id == old.id))
+    );
     cluster.report_unschedulable(node(2), "");
-    cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 6 }).unwrap();
+    cluster
+        .update_service(service, |spec| {
+            spec.mode = ServiceMode::Replicated { replicas: 6 }
+        })
+        .unwrap();
     cluster.run_for(SOON);
     assert_eq!((state(&cluster, 2), there(&cluster)), (NodeState::Ready, 2));
 }
@@ -389,12 +536,22 @@ fn oversized_route_list_from_node_is_truncated() {
     let mut cluster = VirtualCluster::new(2, 1);
     cluster.describe(node(2), |node| {
         let public = (0..5_000_u32).map(|number| format!("20.{}.{}.0/24", number / 250, number % 250));
-        node.routes = public.chain(["10.0.1.0/24".to_owned()]).map(|net| net.parse().unwrap()).collect();
+        node.routes = public
+            .chain(["10.0.1.0/24".to_owned()])
+            .map(|net| net.parse().unwrap())
+            .collect();
     });
     cluster.run_for(secs(30));
     let found = cluster.node(node(2));
-    assert_eq!((found.status.state, found.description.routes.len()), (NodeState::Ready, 4096));
-    assert!(found.status.message.contains("more than 4096 routes"), "{}", found.status.message);
+    assert_eq!(
+        (found.status.state, found.description.routes.len()),
+        (NodeState::Ready, 4096)
+    );
+    assert!(
+        found.status.message.contains("more than 4096 routes"),
+        "{}",
+        found.status.message
+    );
     assert!(
         found.description.routes.contains(&"10.0.1.0/24".parse().unwrap()),
         "private routes should be kept first"
@@ -415,8 +572,12 @@ fn task_replacement_is_delayed_if_peer_can_still_reach_down_node() {
         until(&mut cluster, 3, NodeState::Down).unwrap();
         cluster.report_reachable(node(2), reached);
         cluster.run_for(secs(12));
-        let moved =
-            |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node != Some(node(3)));
+        let moved = |cluster: &VirtualCluster| {
+            cluster
+                .live(service)
+                .iter()
+                .all(|task| task.node != Some(node(3)))
+        };
         assert!(!moved(&cluster));
         for nodes in &reports {
             cluster.report_reachable(node(2), nodes);
@@ -435,8 +596,12 @@ fn removing_node_withdraws_its_reachability_reports() {
     until(&mut cluster, 3, NodeState::Down).unwrap();
     cluster.report_reachable(node(2), &[node(3)]);
     cluster.run_for(secs(12));
-    let moved =
-        |cluster: &VirtualCluster| cluster.live(service).iter().all(|task| task.node != Some(node(3)));
+    let moved = |cluster: &VirtualCluster| {
+        cluster
+            .live(service)
+            .iter()
+            .all(|task| task.node != Some(node(3)))
+    };
     assert!(!moved(&cluster));
     cluster.remove_node(node(2), true).unwrap();
     assert!(cluster.run_until(secs(2), moved).is_some());

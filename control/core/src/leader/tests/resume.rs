@@ -2,8 +2,9 @@
 //! assignments (an increment). It receives all of its assignments (the full set) if the leader cannot reconstruct what
 //! the agent had before.
 
+use mesh_model::assignment::AssignmentChanges;
+
 use super::*;
-use crate::assignment::AssignmentChanges;
 use crate::store::HISTORY_CHANGES;
 use crate::testing::Sent;
 
@@ -18,7 +19,11 @@ fn sent_by(cluster: &mut VirtualCluster, act: impl FnOnce(&mut VirtualCluster)) 
     let before = cluster.sent;
     act(cluster);
     let now = cluster.sent;
-    Sent { full: now.full - before.full, increments: now.increments - before.increments, ..Sent::default() }
+    Sent {
+        full: now.full - before.full,
+        increments: now.increments - before.increments,
+        ..Sent::default()
+    }
 }
 
 /// Returns a two-node cluster with tasks on both nodes.
@@ -35,7 +40,11 @@ fn reconnecting_agent_receives_incremental_update() {
     let resumed = sent_by(&mut cluster, |cluster| reconnect(cluster, 2));
     assert_eq!(
         resumed,
-        Sent { full: 0, increments: 1, ..Sent::default() },
+        Sent {
+            full: 0,
+            increments: 1,
+            ..Sent::default()
+        },
         "an empty increment should open the session"
     );
     cluster.silence(node(2));
@@ -44,12 +53,22 @@ fn reconnecting_agent_receives_incremental_update() {
         cluster.create_service(service_spec("other", 6)).unwrap();
         cluster.run_for(SOON);
     });
-    assert!(missed.increments > 1, "other nodes should receive increments: {missed:?}");
+    assert!(
+        missed.increments > 1,
+        "other nodes should receive increments: {missed:?}"
+    );
     let resumed = sent_by(&mut cluster, |cluster| {
         cluster.resume(node(2));
         cluster.run_for(Duration::from_millis(1));
     });
-    assert_eq!(resumed, Sent { full: 0, increments: 1, ..Sent::default() });
+    assert_eq!(
+        resumed,
+        Sent {
+            full: 0,
+            increments: 1,
+            ..Sent::default()
+        }
+    );
     cluster.check_assignments();
     cluster.run_for(SOON);
     cluster.check_assignments();
@@ -87,7 +106,14 @@ fn only_outdated_agents_get_full_resync_if_new_leader_has_no_history() {
         cluster.resume(node(2));
         cluster.run_for(Duration::from_millis(1));
     });
-    assert_eq!(resync, Sent { full: 1, increments: 0, ..Sent::default() });
+    assert_eq!(
+        resync,
+        Sent {
+            full: 1,
+            increments: 0,
+            ..Sent::default()
+        }
+    );
     cluster.run_for(SOON);
     cluster.check_assignments();
 }
@@ -109,10 +135,21 @@ fn agent_that_reconnects_with_corrupt_or_lost_assignments_gets_full_resync() {
 fn corrupt_assignments_are_repaired_when_digests_are_next_compared() {
     let mut cluster = busy();
     let calm = sent_by(&mut cluster, |cluster| cluster.run_for(secs(60)));
-    assert_eq!(calm, Sent::default(), "nothing should be sent while the digests match");
+    assert_eq!(
+        calm,
+        Sent::default(),
+        "nothing should be sent while the digests match"
+    );
     cluster.agent(node(2)).corrupt();
     let repaired = sent_by(&mut cluster, |cluster| cluster.run_for(secs(60)));
-    assert_eq!(repaired, Sent { full: 1, increments: 0, ..Sent::default() });
+    assert_eq!(
+        repaired,
+        Sent {
+            full: 1,
+            increments: 0,
+            ..Sent::default()
+        }
+    );
     cluster.check_assignments();
 }
 
@@ -124,7 +161,10 @@ fn held() -> (Leader, Store, Seeded, Timestamp, AssignmentDigest) {
     let [(_, AssignmentUpdate::Full { version, set })] = actions.send.as_slice() else {
         panic!("{actions:?}")
     };
-    let held = AssignmentDigest { version: *version, digest: set.digest() };
+    let held = AssignmentDigest {
+        version: *version,
+        digest: set.digest(),
+    };
     settle(&mut leader, &mut store, actions, now, &mut entropy);
     (leader, store, entropy, now, held)
 }
@@ -133,11 +173,27 @@ fn held() -> (Leader, Store, Seeded, Timestamp, AssignmentDigest) {
 /// the version and digest of the assignments that the agent claims to have.
 fn resumed(leader: &mut Leader, held: AssignmentDigest, now: Timestamp) -> AssignmentUpdate {
     let seed = leader.store().index() << 32 | held.version << 8 | u64::from(held.digest[0]);
-    let Event::SessionOpened { node, description, addr, data_path_addr, source, .. } = opened(1, 0) else {
+    let Event::SessionOpened {
+        node,
+        description,
+        addr,
+        data_path_addr,
+        source,
+        ..
+    } = opened(1, 0)
+    else {
         unreachable!()
     };
     let (session, held) = (SessionId::new(&mut Seeded(seed)), Some(held));
-    let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
+    let event = Event::SessionOpened {
+        node,
+        session,
+        description,
+        addr,
+        data_path_addr,
+        source,
+        held,
+    };
     leader.step(event, now, &mut Seeded(1)).send.remove(0).1
 }
 
@@ -161,8 +217,14 @@ fn incremental_update_contains_all_changes_that_agent_missed() {
         panic!("expected an increment, got a full set")
     };
     assert_eq!((from, to), (held.version, store.index()));
-    assert_eq!(changes.peers.keys().copied().collect::<Vec<_>>(), [node(2), node(3)]);
-    let rest = AssignmentChanges { peers: std::collections::BTreeMap::new(), ..*changes };
+    assert_eq!(
+        changes.peers.keys().copied().collect::<Vec<_>>(),
+        [node(2), node(3)]
+    );
+    let rest = AssignmentChanges {
+        peers: std::collections::BTreeMap::new(),
+        ..*changes
+    };
     assert!(rest.is_empty(), "{rest:?}");
     // Add another node to trigger a second incremental update. Its `from` version must equal the first update's `to`
     // version.
@@ -178,12 +240,30 @@ fn incremental_update_contains_all_changes_that_agent_missed() {
 #[test]
 fn agent_with_unknown_version_or_digest_receives_all_assignments() {
     let (mut leader, store, _, now, held) = held();
-    let ahead = AssignmentDigest { version: store.index() + 1, ..held };
-    assert!(matches!(resumed(&mut leader, ahead, now), AssignmentUpdate::Full { .. }));
-    let wrong = AssignmentDigest { digest: [0; 32], ..held };
-    assert!(matches!(resumed(&mut leader, wrong, now), AssignmentUpdate::Full { .. }));
-    let ancient = AssignmentDigest { version: 0, digest: [0; 32] };
-    assert!(matches!(resumed(&mut leader, ancient, now), AssignmentUpdate::Full { .. }));
+    let ahead = AssignmentDigest {
+        version: store.index() + 1,
+        ..held
+    };
+    assert!(matches!(
+        resumed(&mut leader, ahead, now),
+        AssignmentUpdate::Full { .. }
+    ));
+    let wrong = AssignmentDigest {
+        digest: [0; 32],
+        ..held
+    };
+    assert!(matches!(
+        resumed(&mut leader, wrong, now),
+        AssignmentUpdate::Full { .. }
+    ));
+    let ancient = AssignmentDigest {
+        version: 0,
+        digest: [0; 32],
+    };
+    assert!(matches!(
+        resumed(&mut leader, ancient, now),
+        AssignmentUpdate::Full { .. }
+    ));
 }
 
 #[test]
@@ -193,9 +273,15 @@ fn agent_receives_all_assignments_if_change_history_is_too_short() {
     for _ in 0..HISTORY_CHANGES - 1 {
         commit_unrelated_change(&mut leader, &mut store, now);
     }
-    assert!(matches!(resumed(&mut leader, held, now), AssignmentUpdate::Increment { .. }));
+    assert!(matches!(
+        resumed(&mut leader, held, now),
+        AssignmentUpdate::Increment { .. }
+    ));
     commit_unrelated_change(&mut leader, &mut store, now);
-    assert!(matches!(resumed(&mut leader, held, now), AssignmentUpdate::Full { .. }));
+    assert!(matches!(
+        resumed(&mut leader, held, now),
+        AssignmentUpdate::Full { .. }
+    ));
 }
 
 /// Commits a cluster label change, which affects no agent's assignments.
@@ -218,17 +304,39 @@ fn assignment_digest_is_not_checked_while_update_is_in_flight() {
     let (mut leader, mut store, mut entropy, now, held) = held();
     let session = SessionId::from_bits(8);
     let mut check = |leader: &mut Leader, held: AssignmentDigest| {
-        leader.step(Event::DigestReported { node: node(1), session, held }, now, &mut entropy).send
+        leader
+            .step(
+                Event::DigestReported {
+                    node: node(1),
+                    session,
+                    held,
+                },
+                now,
+                &mut entropy,
+            )
+            .send
     };
     assert_eq!(check(&mut leader, held), []);
     join(&mut leader, &mut store, 2, now);
-    let behind = AssignmentDigest { digest: [0; 32], ..held };
+    let behind = AssignmentDigest {
+        digest: [0; 32],
+        ..held
+    };
     assert_eq!(check(&mut leader, behind), [], "an increment is still in flight");
-    let current = AssignmentDigest { version: store.index(), digest: leader.assignments(node(1)).digest() };
+    let current = AssignmentDigest {
+        version: store.index(),
+        digest: leader.assignments(node(1)).digest(),
+    };
     assert_eq!(check(&mut leader, current), []);
     for wrong in [
-        AssignmentDigest { digest: [0; 32], ..current },
-        AssignmentDigest { version: current.version + 5, ..current },
+        AssignmentDigest {
+            digest: [0; 32],
+            ..current
+        },
+        AssignmentDigest {
+            version: current.version + 5,
+            ..current
+        },
     ] {
         let resync = check(&mut leader, wrong);
         assert!(
@@ -236,8 +344,11 @@ fn assignment_digest_is_not_checked_while_update_is_in_flight() {
             "{wrong:?}: {resync:?}"
         );
     }
-    let unknown_session =
-        Event::DigestReported { node: node(1), session: SessionId::from_bits(77), held: behind };
+    let unknown_session = Event::DigestReported {
+        node: node(1),
+        session: SessionId::from_bits(77),
+        held: behind,
+    };
     let refused = leader.step(unknown_session, now, &mut Seeded(1));
     assert_eq!(
         (refused.send, refused.close),
@@ -248,7 +359,11 @@ fn assignment_digest_is_not_checked_while_update_is_in_flight() {
 #[test]
 fn leader_treats_assignment_digest_from_agent_as_heartbeat() {
     let (mut leader, _, mut entropy, now, held) = held();
-    let event = Event::DigestReported { node: node(1), session: SessionId::from_bits(8), held };
+    let event = Event::DigestReported {
+        node: node(1),
+        session: SessionId::from_bits(8),
+        held,
+    };
     let later = now + secs(3);
     let actions = leader.step(event, later, &mut entropy);
     assert!(actions.wake_at.unwrap().since(later) >= HEARTBEAT * 3);

@@ -1,32 +1,56 @@
 //! Tests the digest (hash) of the store, and the encoding of snapshots and log entries.
 
+use mesh_model::format::DecodeError;
+use mesh_model::version::NeedsUpgrade;
 use proptest::collection::vec;
 use proptest::sample::Index;
 
 use super::*;
-use crate::version::NeedsUpgrade;
 
 #[test]
 fn store_digest_covers_objects_versions_and_id_counters() {
     let (store, _) = small_store();
     let (mut forward, mut backward) = (store.clone(), store.clone());
-    let tasks: Vec<_> =
-        (1..=5).map(|n| task(&store, n.into(), n, &format!("10.248.1.{}", 100 + n))).collect();
+    let tasks: Vec<_> = (1..=5)
+        .map(|n| task(&store, n.into(), n, &format!("10.248.1.{}", 100 + n)))
+        .collect();
     let at_once = |tasks: Vec<Task>| tasks.into_iter().map(|task| Write::create(task.into())).collect();
     apply(&mut forward, at_once(tasks)).unwrap();
     assert_ne!(forward.digest(), store.digest());
     let node = Object::Node(backward.node(NodeId::from_bits(2)).unwrap().clone());
-    apply(&mut backward, vec![Write::Put { object: node, expect: Expect::Any }]).unwrap();
-    assert_ne!(backward.digest(), store.digest(), "object versions are part of the digest");
+    apply(
+        &mut backward,
+        vec![Write::Put {
+            object: node,
+            expect: Expect::Any,
+        }],
+    )
+    .unwrap();
+    assert_ne!(
+        backward.digest(),
+        store.digest(),
+        "object versions are part of the digest"
+    );
     let mut counted = store.clone();
     Arc::make_mut(counted.cluster.as_mut().unwrap()).next_endpoint += 1;
-    assert_ne!(counted.digest(), store.digest(), "ID counters are part of the digest");
+    assert_ne!(
+        counted.digest(),
+        store.digest(),
+        "ID counters are part of the digest"
+    );
 }
 
 #[test]
 fn digest_of_empty_store_is_constant() {
     let empty = Store::default().digest();
-    assert_eq!(empty, Store { index: 9, ..Store::default() }.digest());
+    assert_eq!(
+        empty,
+        Store {
+            index: 9,
+            ..Store::default()
+        }
+        .digest()
+    );
     assert_eq!(
         &empty[..4],
         &[0x6d, 0x92, 0xa8, 0xea],
@@ -44,24 +68,39 @@ fn snapshot_round_trip_restores_objects_and_indexes() {
     let mut ended = task(&store, 9, 1, "10.248.1.9");
     create(&mut store, ended.clone()).unwrap();
     ended.status.state = TaskState::Failed;
-    apply(&mut store, vec![Write::Put { object: ended.into(), expect: Expect::Any }]).unwrap();
+    apply(
+        &mut store,
+        vec![Write::Put {
+            object: ended.into(),
+            expect: Expect::Any,
+        }],
+    )
+    .unwrap();
     add_task(&mut store, 5, 2, "10.248.1.9");
     add_task(&mut store, 4, 3, "10.248.1.8");
     let bytes = store.to_snapshot();
     let mut restored = Store::from_snapshot(&bytes).unwrap();
-    assert_eq!((restored.digest(), restored.index()), (store.digest(), store.index()));
+    assert_eq!(
+        (restored.digest(), restored.index()),
+        (store.digest(), store.index())
+    );
     assert_eq!(restored.to_snapshot(), bytes);
     assert_eq!(restored.next_endpoint(), store.next_endpoint());
     for endpoint in [1, 3] {
         let again = task(&store, 6, endpoint, "10.248.1.7");
-        assert_eq!(expect_create_conflict(&restored, again.clone()), expect_create_conflict(&store, again));
+        assert_eq!(
+            expect_create_conflict(&restored, again.clone()),
+            expect_create_conflict(&store, again)
+        );
     }
     let next = task(&store, 6, 4, "10.248.1.7");
     create(&mut restored, next.clone()).unwrap();
     create(&mut store, next).unwrap();
     assert_eq!(restored.digest(), store.digest());
     assert_eq!(
-        Store::from_snapshot(&Store::default().to_snapshot()).unwrap().digest(),
+        Store::from_snapshot(&Store::default().to_snapshot())
+            .unwrap()
+            .digest(),
         Store::default().digest()
     );
 }
@@ -77,7 +116,9 @@ fn with_newer_field(valid: &[u8]) -> Vec<u8> {
 fn unsupported_or_corrupt_snapshot_is_rejected() {
     let (store, _) = small_store();
     let bytes = store.to_snapshot();
-    let refusal = Store::from_snapshot(&with_newer_field(&bytes)).unwrap_err().to_string();
+    let refusal = Store::from_snapshot(&with_newer_field(&bytes))
+        .unwrap_err()
+        .to_string();
     assert!(
         refusal.starts_with("the data requires cluster version 999, but this meshd supports"),
         "{refusal}"
@@ -85,7 +126,10 @@ fn unsupported_or_corrupt_snapshot_is_rejected() {
     for short in [0, 1, 2, bytes.len() / 2, bytes.len() - 1] {
         assert!(Store::from_snapshot(&bytes[..short]).is_err(), "{short} bytes");
     }
-    assert!(Store::from_snapshot(&[bytes.as_slice(), &[0]].concat()).is_err(), "trailing bytes are rejected");
+    assert!(
+        Store::from_snapshot(&[bytes.as_slice(), &[0]].concat()).is_err(),
+        "trailing bytes are rejected"
+    );
     let index_bytes = 2;
     for at in index_bytes..bytes.len() {
         let mut flipped = bytes.clone();
@@ -102,21 +146,36 @@ fn transaction_decoder_accepts_valid_bytes_and_rejects_invalid_bytes() {
     let writes = vec![
         Write::create(task(&store, 1, 1, "10.248.1.9").into()),
         Write::update(Object::Service(web(&store))),
-        Write::Delete { key: Key::Node(NodeId::from_bits(2)), expect: Expect::Version(3) },
+        Write::Delete {
+            key: Key::Node(NodeId::from_bits(2)),
+            expect: Expect::Version(3),
+        },
     ];
     let transaction = Transaction { at: AT, writes };
     let bytes = transaction.to_bytes();
     assert_eq!(Transaction::from_bytes(&bytes), Ok(transaction));
-    assert!(matches!(Transaction::from_bytes(&bytes[..9]), Err(DecodeError::Damaged { .. })));
-    assert_eq!(Transaction::from_bytes(&with_newer_field(&bytes)), Err(DecodeError::Newer { required: 999 }));
+    assert!(matches!(
+        Transaction::from_bytes(&bytes[..9]),
+        Err(DecodeError::Damaged { .. })
+    ));
+    assert_eq!(
+        Transaction::from_bytes(&with_newer_field(&bytes)),
+        Err(DecodeError::Newer { required: 999 })
+    );
     assert!(NeedsUpgrade::check(&with_newer_field(&bytes), 998).is_err());
     assert_eq!(NeedsUpgrade::check(&with_newer_field(&bytes), 999), Ok(()));
     let large = vec![0; TRANSACTION_MAX + 1];
-    assert!(matches!(Transaction::from_bytes(&large), Err(DecodeError::TooLarge { .. })));
+    assert!(matches!(
+        Transaction::from_bytes(&large),
+        Err(DecodeError::TooLarge { .. })
+    ));
     // Build a log entry whose length prefix is far larger than the entry itself. Decoding must fail without a large
     // allocation.
     let lying = [0x82, 0, 0x9a, 0xff, 0xff, 0xff, 0xff];
-    assert!(matches!(Transaction::from_bytes(&lying), Err(DecodeError::Damaged { .. })));
+    assert!(matches!(
+        Transaction::from_bytes(&lying),
+        Err(DecodeError::Damaged { .. })
+    ));
 }
 
 /// Returns a valid log entry that creates a task and updates a service.
@@ -196,11 +255,11 @@ proptest! {
             r"([a-z]{1,5}(\.io|:5000)?/){0,2}[a-z]{1,5}(:[.a-zA-Z0-9]{1,5})?(@sha256:[0-9a-f]{64})?",
         ],
     ) {
-        if let Ok(constraint) = text.parse::<crate::spec::Constraint>() {
+        if let Ok(constraint) = text.parse::<mesh_model::spec::Constraint>() {
             prop_assert_eq!(constraint.to_string().parse(), Ok(constraint));
         }
-        if let Ok(image) = crate::image::normalize(&text) {
-            prop_assert_eq!(crate::image::normalize(&image), Ok(image));
+        if let Ok(image) = mesh_model::image::normalize(&text) {
+            prop_assert_eq!(mesh_model::image::normalize(&image), Ok(image));
         }
     }
 }

@@ -7,11 +7,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use mesh_model::assignment::AssignmentSet;
+use mesh_model::content::{ContentSpec, Data};
+use mesh_model::id::SecretKind;
+use mesh_model::spec::{FileTarget, SecretReference};
+
 use super::*;
-use crate::assignment::AssignmentSet;
-use crate::content::{ContentSpec, Data};
-use crate::id::SecretKind;
-use crate::spec::{FileTarget, SecretReference};
 use crate::testing::{VirtualCluster, volume};
 
 /// Returns the name and the contents of each fixture file. They come from a cluster with one service, which uses a
@@ -19,18 +20,39 @@ use crate::testing::{VirtualCluster, volume};
 fn fixtures() -> BTreeMap<&'static str, Vec<u8>> {
     let mut cluster = VirtualCluster::new(2, 1);
     let network = cluster.create_network(network_spec("net")).unwrap();
-    let key = ContentSpec { name: "key".parse().unwrap(), labels: [].into(), data: Data::new(*b"data") };
+    let key = ContentSpec {
+        name: "key".parse().unwrap(),
+        labels: [].into(),
+        data: Data::new(*b"data"),
+    };
     let secret = cluster.create_content::<SecretKind>(key).unwrap();
-    let file = FileTarget { path: "key".to_owned(), uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o400 };
+    let file = FileTarget {
+        path: "key".to_owned(),
+        uid: "0".to_owned(),
+        gid: "0".to_owned(),
+        mode: 0o400,
+    };
     let mut spec = service_spec("web", 3);
-    spec.task.networks.push(NetworkAttachment { network, aliases: vec!["www".to_owned()] });
-    spec.task.container.secrets.push(SecretReference { secret, name: "key".to_owned(), file });
+    spec.task.networks.push(NetworkAttachment {
+        network,
+        aliases: vec!["www".to_owned()],
+    });
+    spec.task.container.secrets.push(SecretReference {
+        secret,
+        name: "key".to_owned(),
+        file,
+    });
     spec.task.container.options.mounts.push(volume("data"));
-    spec.task.placement.constraints.push("node.labels.zone!=b".parse().unwrap());
+    spec.task
+        .placement
+        .constraints
+        .push("node.labels.zone!=b".parse().unwrap());
     spec.endpoint.ports.push(published(8080, PublishMode::Ingress));
     let service = cluster.create_service(spec).unwrap();
     cluster.run_for(Duration::from_secs(10));
-    cluster.update_service(service, |spec| spec.task.container.env.push("A=1".to_owned())).unwrap();
+    cluster
+        .update_service(service, |spec| spec.task.container.env.push("A=1".to_owned()))
+        .unwrap();
     cluster.run_for(Duration::from_mins(1));
 
     let store = &cluster.store.clone();
@@ -38,7 +60,10 @@ fn fixtures() -> BTreeMap<&'static str, Vec<u8>> {
     let assignments = cluster.agent(task.node.unwrap()).set();
     let writes = vec![
         Write::update(Object::Service(store.service(service).unwrap().clone())),
-        Write::Delete { key: Key::Task(task.id), expect: Expect::Any },
+        Write::Delete {
+            key: Key::Task(task.id),
+            expect: Expect::Any,
+        },
     ];
     BTreeMap::from([
         ("snapshot.cbor", store.to_snapshot()),
@@ -59,7 +84,11 @@ fn state_is_compatible_with_release_fixtures() {
             fs::write(releases.join(env!("CARGO_PKG_VERSION")).join(name), bytes).unwrap();
         }
     }
-    for release in fs::read_dir(releases).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
+    for release in fs::read_dir(releases)
+        .unwrap()
+        .map(|it| it.unwrap().path())
+        .filter(|it| it.is_dir())
+    {
         println!("checking {}", release.display());
         check(|name| fs::read(release.join(name)).unwrap());
     }
@@ -69,7 +98,10 @@ fn state_is_compatible_with_release_fixtures() {
 fn check(read: impl Fn(&str) -> Vec<u8>) {
     let mut store = Store::from_snapshot(&read("snapshot.cbor")).unwrap();
     assert_eq!(store.to_snapshot(), read("snapshot.cbor"));
-    assert_eq!(store.find_service("web").unwrap().spec.task.container.env, ["A=1"]);
+    assert_eq!(
+        store.find_service("web").unwrap().spec.task.container.env,
+        ["A=1"]
+    );
 
     let transaction = Transaction::from_bytes(&read("transaction.cbor")).unwrap();
     assert_eq!(transaction.to_bytes(), read("transaction.cbor"));

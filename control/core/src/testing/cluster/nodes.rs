@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use mesh_model::id::{NodeId, SessionId, TaskId};
+use mesh_model::object::{NodeDescription, TaskEndpoint};
+
 use super::{HEARTBEATS_PER_DIGEST, RECONNECT_DELAY, VirtualCluster};
-use crate::id::{NodeId, SessionId, TaskId};
 use crate::leader::Event;
-use crate::object::{NodeDescription, TaskEndpoint};
 use crate::testing::{Behaviour, FakeAgent};
 
 impl VirtualCluster {
@@ -37,27 +38,51 @@ impl VirtualCluster {
     pub fn repeat_applied(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let (session, version) = (node.session.expect("a session"), node.agent.applied());
-        self.step(Event::Applied { node: id, session, version });
+        self.step(Event::Applied {
+            node: id,
+            session,
+            version,
+        });
     }
 
     /// Makes a node announce a daemon restart and then disconnect.
     pub fn restart(&mut self, id: NodeId) {
-        let session = self.nodes.get(&id).and_then(|node| node.session).expect("a session");
+        let session = self
+            .nodes
+            .get(&id)
+            .and_then(|node| node.session)
+            .expect("a session");
         self.step(Event::RestartAnnounced { node: id, session });
         self.silence(id);
     }
 
     /// Makes a node report itself as unschedulable for `reason`. An empty reason makes it schedulable again.
     pub fn report_unschedulable(&mut self, id: NodeId, reason: &str) {
-        let session = self.nodes.get(&id).and_then(|node| node.session).expect("a session");
-        self.step(Event::Unschedulable { node: id, session, reason: reason.to_owned() });
+        let session = self
+            .nodes
+            .get(&id)
+            .and_then(|node| node.session)
+            .expect("a session");
+        self.step(Event::Unschedulable {
+            node: id,
+            session,
+            reason: reason.to_owned(),
+        });
     }
 
     /// Makes node `id` report to the leader that it can still reach `nodes`. Real nodes send such a report about peers
     /// that the leader considers down.
     pub fn report_reachable(&mut self, id: NodeId, nodes: &[NodeId]) {
-        let session = self.nodes.get(&id).and_then(|node| node.session).expect("a session");
-        self.step(Event::Reachable { node: id, session, nodes: nodes.iter().copied().collect() });
+        let session = self
+            .nodes
+            .get(&id)
+            .and_then(|node| node.session)
+            .expect("a session");
+        self.step(Event::Reachable {
+            node: id,
+            session,
+            nodes: nodes.iter().copied().collect(),
+        });
     }
 
     /// Reconnects a node that was cut off by [`Self::silence`].
@@ -77,7 +102,9 @@ impl VirtualCluster {
 
     /// Sets how simulated tasks start, run and stop by default, on all existing nodes.
     pub fn set_behaviour(&mut self, behaviour: Behaviour) {
-        self.nodes.values_mut().for_each(|node| node.agent.behaviour = behaviour);
+        self.nodes
+            .values_mut()
+            .for_each(|node| node.agent.behaviour = behaviour);
     }
 
     /// Sets how simulated tasks that use `image` start, run and stop, on all existing nodes.
@@ -103,8 +130,13 @@ impl VirtualCluster {
 
     pub(super) fn turn_node(&mut self, id: NodeId) {
         let now = self.now;
-        let heartbeat = self.store.cluster().map_or(Duration::from_secs(1), |cluster| cluster.spec.heartbeat);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let heartbeat = self
+            .store
+            .cluster()
+            .map_or(Duration::from_secs(1), |cluster| cluster.spec.heartbeat);
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         node.agenda = None;
         node.agent.advance(now);
         let signalled = node.agent.take_signalled();
@@ -129,14 +161,21 @@ impl VirtualCluster {
     /// node are recorded in `self.cut`.
     fn record_premature_stops(&mut self, id: NodeId, signalled: Vec<TaskId>) {
         for task in signalled {
-            let Some(task) = self.nodes[&id].agent.set().tasks.get(&task) else { continue };
+            let Some(task) = self.nodes[&id].agent.set().tasks.get(&task) else {
+                continue;
+            };
             let counts = |node: &&NodeId| {
                 let node = &self.nodes[node];
                 let sends = |endpoint: &TaskEndpoint| node.agent.sends_to(endpoint.id);
                 !node.silent && !node.stuck && task.endpoints.iter().any(sends)
             };
-            let cut = self.nodes.keys().filter(|_| task.departure.is_some()).filter(counts);
-            self.cut.extend(cut.map(|node| (task.id, *node)).collect::<Vec<_>>());
+            let cut = self
+                .nodes
+                .keys()
+                .filter(|_| task.departure.is_some())
+                .filter(counts);
+            self.cut
+                .extend(cut.map(|node| (task.id, *node)).collect::<Vec<_>>());
         }
     }
 
@@ -144,20 +183,28 @@ impl VirtualCluster {
     /// Does nothing if the node is stuck or its `apply_at` time has not been reached.
     fn apply_assignments(&mut self, id: NodeId) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         if node.stuck || node.apply_at.take_if(|at| *at <= now).is_none() {
             return;
         }
         let version = node.agent.apply();
         if let Some(session) = node.session {
-            self.step(Event::Applied { node: id, session, version });
+            self.step(Event::Applied {
+                node: id,
+                session,
+                version,
+            });
         }
     }
 
     /// Sends the agent's next message to the leader, if one is due. The message is a task status report, a digest of
     /// the agent's assignments, or a heartbeat.
     fn send_next_message(&mut self, id: NodeId, session: SessionId, beats: bool) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let is_digest_due = beats && node.beats.is_multiple_of(HEARTBEATS_PER_DIGEST);
         let volumes = node.agent.disk.report();
         if node.join.description.volumes.as_ref() != Some(&volumes) {
@@ -178,9 +225,18 @@ impl VirtualCluster {
         }
         if let Some((number, statuses)) = node.agent.report() {
             self.sent.reports += 1;
-            self.step(Event::Statuses { node: id, session, number, statuses });
+            self.step(Event::Statuses {
+                node: id,
+                session,
+                number,
+                statuses,
+            });
         } else if let Some(held) = is_digest_due.then(|| node.agent.held()).flatten() {
-            self.step(Event::DigestReported { node: id, session, held });
+            self.step(Event::DigestReported {
+                node: id,
+                session,
+                held,
+            });
         } else if beats {
             self.step(Event::Heartbeat { node: id, session });
         }
@@ -188,7 +244,9 @@ impl VirtualCluster {
 
     fn connect(&mut self, id: NodeId) {
         let session = SessionId::new(&mut self.entropy);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         node.session = Some(session);
         self.sessions.insert(session, id);
         node.join.description.volumes = Some(node.agent.disk.report());
@@ -227,7 +285,9 @@ impl VirtualCluster {
 
     /// Recomputes the time of the node's next event and updates the event queue, `self.agenda`.
     pub(super) fn reschedule(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let beat = Some(node.beat_at).filter(|_| !node.silent);
         let apply = node.apply_at.filter(|_| !node.stuck);
         let next = [beat, node.agent.wake_at(), apply].into_iter().flatten().min();

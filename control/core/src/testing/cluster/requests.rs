@@ -2,19 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use mesh_model::content::ContentSpec;
+use mesh_model::id::{Id, NetworkId, NodeId, ServiceId};
+use mesh_model::spec::{ClusterSpec, NetworkSpec, NodeSpec, ServiceSpec};
+
 use super::VirtualCluster;
+use crate::command::refusal::Refusal;
 use crate::command::stack::{Deployment, Options, Plan, Problem};
 use crate::command::{self, UpdateCluster};
-use crate::content::ContentSpec;
-use crate::id::{Id, NetworkId, NodeId, ServiceId};
-use crate::refusal::Refusal;
-use crate::spec::{ClusterSpec, NetworkSpec, NodeSpec, ServiceSpec};
 use crate::store::ContentKind;
 
 impl VirtualCluster {
     pub fn create_service(&mut self, spec: ServiceSpec) -> Result<ServiceId, Refusal> {
         let (id, transaction) = command::create_service(&self.store, spec, self.now, &mut self.entropy)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(id)
     }
 
@@ -28,7 +30,8 @@ impl VirtualCluster {
         let mut spec = service.spec.clone();
         change(&mut spec);
         let transaction = command::update_service(&self.store, id, service.meta.version, spec, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
@@ -36,7 +39,8 @@ impl VirtualCluster {
     pub fn rollback_service(&mut self, id: ServiceId) -> Result<(), Refusal> {
         let version = self.store.service(id).expect("a service").meta.version;
         let transaction = command::rollback_service(&self.store, id, version, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
@@ -44,20 +48,23 @@ impl VirtualCluster {
     pub fn scale_service(&mut self, id: ServiceId, number: u32) -> Result<(), Refusal> {
         let version = self.store.service(id).expect("a service").meta.version;
         let transaction = crate::testing::scale_service(&self.store, id, version, number, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
     /// Starts rebalancing a service's tasks across the nodes.
     pub fn rebalance_service(&mut self, id: ServiceId, parallelism: u32) -> Result<(), Refusal> {
         let transaction = command::rebalance_service(&self.store, id, parallelism, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
     pub fn remove_service(&mut self, id: ServiceId) -> Result<(), Refusal> {
         let transaction = command::remove_service(&self.store, id, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
@@ -68,27 +75,31 @@ impl VirtualCluster {
         build: impl FnOnce(Deployment<'_>) -> Result<Plan, Problem>,
     ) -> Result<Plan, Problem> {
         let plan = build(Deployment::new(&self.store, options, self.now, &mut self.entropy))?;
-        self.commit(&plan.transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&plan.transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(plan)
     }
 
     /// Creates a secret or config.
     pub fn create_content<K: ContentKind>(&mut self, spec: ContentSpec) -> Result<Id<K>, Refusal> {
         let (id, transaction) = command::create_content(&self.store, spec, self.now, &mut self.entropy)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(id)
     }
 
     /// Removes a secret or config.
     pub fn remove_content<K: ContentKind>(&mut self, id: Id<K>) -> Result<(), Refusal> {
         let transaction = command::remove_content(&self.store, id, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
     pub fn create_network(&mut self, spec: NetworkSpec) -> Result<NetworkId, Refusal> {
         let (id, transaction) = command::create_network(&self.store, spec, self.now, &mut self.entropy)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(id)
     }
 
@@ -97,9 +108,14 @@ impl VirtualCluster {
         let cluster = self.store.cluster().expect("a cluster");
         let (version, mut spec) = (cluster.meta.version, cluster.spec.clone());
         change(&mut spec);
-        let request = UpdateCluster { version, spec: Some(spec), ..UpdateCluster::default() };
+        let request = UpdateCluster {
+            version,
+            spec: Some(spec),
+            ..UpdateCluster::default()
+        };
         let transaction = command::update_cluster(&self.store, request, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
@@ -110,13 +126,15 @@ impl VirtualCluster {
         change(&mut spec);
         let all = self.managers();
         let transaction = command::update_node(&self.store, id, node.meta.version, spec, &all, self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
     pub fn remove_node(&mut self, id: NodeId, force: bool) -> Result<(), Refusal> {
         let transaction = command::remove_node(&self.store, id, force, &self.managers(), self.now)?;
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
@@ -124,12 +142,16 @@ impl VirtualCluster {
     pub fn leave_cluster(&mut self, id: NodeId) -> Result<(), Refusal> {
         let transaction = command::leave_cluster(&self.store, id, false, &self.managers(), self.now)?;
         self.silence(id);
-        self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
+        self.commit(&transaction)
+            .expect("a transaction built from the current store cannot conflict");
         Ok(())
     }
 
     /// Returns the Raft IDs of all managers. The simulation treats every manager as reachable.
     fn managers(&self) -> BTreeSet<u64> {
-        self.store.nodes().filter_map(|node| Some(node.manager.as_ref()?.raft_id)).collect()
+        self.store
+            .nodes()
+            .filter_map(|node| Some(node.manager.as_ref()?.raft_id))
+            .collect()
     }
 }

@@ -1,12 +1,14 @@
-//! The leader's calls to the simulated disks, which `mesh_manager::volume_mover` makes in a real cluster, and the
+//! The leader's calls to the simulated disks, which `mesh_manager::jobs::volume_mover` makes in a real cluster, and the
 //! operations that separate a disk from the managers' record of it.
 
 use std::time::Duration;
 
+use mesh_model::id::{NodeId, VolumeSetId};
+use mesh_model::object::{Finding, MovePhase, Task, VolumeSet};
+
 use super::VirtualCluster;
 use crate::command::{self, JoinNode, RESTORE_INDEX_GAP};
-use crate::id::{NodeId, VolumeSetId};
-use crate::object::{MovePhase, Task, VolumeSet};
+use crate::features::data::{Findings, may_need_survey, record_survey, stamp_orders, survey_orders};
 use crate::store::{Change, History, Store};
 use crate::testing::Disk;
 
@@ -20,8 +22,13 @@ impl VirtualCluster {
         let has_volumes = self.store.volume_sets().next().is_some();
         let matters =
             |change: &Change| matches!(change, Change::Node(_) | Change::Volume(_) | Change::VolumeSet(_));
-        if has_volumes && changes.iter().any(matters) {
-            self.volume_calls_at = self.volume_calls_at.into_iter().chain([self.now + CALL_DELAY]).min();
+        let needs_survey = changes.iter().any(may_need_survey) && survey_orders(&self.store).is_some();
+        if (has_volumes && changes.iter().any(matters)) || needs_survey {
+            self.volume_calls_at = self
+                .volume_calls_at
+                .into_iter()
+                .chain([self.now + CALL_DELAY])
+                .min();
         }
     }
 
@@ -41,20 +48,54 @@ impl VirtualCluster {
         Some(&mut self.agent(id).disk)
     }
 
+    /// Searches the nodes for directories. Returns whether a task awaits that.
+    fn survey(&mut self) -> bool {
+        let Some(orders) = survey_orders(&self.store) else {
+            return false;
+        };
+        let mut findings = Findings::new();
+        for (node, paths) in orders {
+            let disk = self.reachable_disk(node).map(|disk| &*disk);
+            let inspect = |path: String| {
+                (
+                    path.clone(),
+                    disk.map_or(Finding::Silent, |disk| disk.inspect(&path)),
+                )
+            };
+            findings.insert(node, paths.into_iter().map(inspect).collect());
+        }
+        let recorded = record_survey(&self.store, &findings, self.now);
+        if !recorded.writes.is_empty() {
+            self.commit(&recorded)
+                .expect("a transaction built from the current store cannot conflict");
+        }
+        true
+    }
+
     pub(super) fn call_disks(&mut self) {
+        let is_surveying = self.survey();
         let store = self.store.clone();
-        let orders: Vec<_> = store.volumes().flat_map(|volume| store.stamp_orders(volume)).collect();
+        let orders: Vec<_> = store
+            .volumes()
+            .flat_map(|volume| stamp_orders(&store, volume))
+            .collect();
         for order in &orders {
             if let Some(Err(error)) = self.reachable_disk(order.node).map(|disk| disk.stamp(order))
                 && let Some(failed) =
                     command::record_stamp_error(&self.store, order, &error.to_string(), self.now)
             {
-                self.commit(&failed).expect("a transaction built from the current store cannot conflict");
+                self.commit(&failed)
+                    .expect("a transaction built from the current store cannot conflict");
             }
         }
-        let moving: Vec<_> =
-            store.volume_sets().filter(|set| set.transfer.is_some() && self.moves_volumes).collect();
-        for set in moving.iter().filter(|set| set.meta.updated_at + STEP_TIME <= self.now).collect::<Vec<_>>()
+        let moving: Vec<_> = store
+            .volume_sets()
+            .filter(|set| set.transfer.is_some() && self.moves_volumes)
+            .collect();
+        for set in moving
+            .iter()
+            .filter(|set| set.meta.updated_at + STEP_TIME <= self.now)
+            .collect::<Vec<_>>()
         {
             // A leader can lose its office between the calls of a step and its commit.
             let commits = self.loss == 0 || self.below(100) >= self.loss;
@@ -62,7 +103,7 @@ impl VirtualCluster {
                 self.commit_move_step(set.id, error.err());
             }
         }
-        if !orders.is_empty() || !moving.is_empty() {
+        if is_surveying || !orders.is_empty() || !moving.is_empty() {
             self.volume_calls_at.get_or_insert(self.now + STEP_TIME);
         }
     }
@@ -80,7 +121,15 @@ impl VirtualCluster {
                     let Some(data) = self.reachable_disk(from)?.send(name, stamp, attempt, is_final) else {
                         return Some(Err("the source is not current".to_owned()));
                     };
-                    if self.reachable_disk(to)?.receive(name, stamp, attempt, data).is_none() {
+                    let target = self.disk(from).anonymous.get(name).cloned();
+                    self.reachable_disk(to)?
+                        .anonymous
+                        .extend(target.map(|it| (name.clone(), it)));
+                    if self
+                        .reachable_disk(to)?
+                        .receive(name, stamp, attempt, data)
+                        .is_none()
+                    {
                         return Some(Err("a different volume with this name exists".to_owned()));
                     }
                 }
@@ -98,7 +147,8 @@ impl VirtualCluster {
     fn commit_move_step(&mut self, set: VolumeSetId, error: Option<String>) {
         let set = self.store.volume_set(set).expect("a volume set");
         let ended = command::end_move_step(&self.store, set, error, self.now);
-        self.commit(&ended).expect("a transaction built from the current store cannot conflict");
+        self.commit(&ended)
+            .expect("a transaction built from the current store cannot conflict");
     }
 
     /// Fails the current step of a volume move with `error`, or else performs the step if its nodes are reachable.

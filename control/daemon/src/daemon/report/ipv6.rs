@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use mesh_api::status::{Problem, ProblemKind, Severity};
-use mesh_core::port::Protocol;
 use mesh_dataplane::desired::{self, DesiredState, IPV6_MTU_MIN, Location, PublishedPort};
+use mesh_model::port::Protocol;
 use mesh_problems::NodeReport;
 use mesh_runtime::{netns, sockets};
 
@@ -14,13 +14,19 @@ pub(super) async fn check(state: &DesiredState, report: &mut NodeReport) {
     if state.node.ipv6.is_none() || !state.peer_addresses.iter().any(IpAddr::is_ipv6) {
         return;
     }
-    if let Some(network) = state.networks.values().find(|it| !it.internal && it.mtu < IPV6_MTU_MIN) {
+    if let Some(network) = state
+        .networks
+        .values()
+        .find(|it| !it.internal && it.mtu < IPV6_MTU_MIN)
+    {
         let cause = format!(
             "tasks on a network with an MTU of {} have no IPv6, which needs {IPV6_MTU_MIN}",
             network.mtu
         );
         let next = "raise the MTU of the node's uplinks, or see docs/concepts/ipv6.md";
-        report.problems.push(Problem::new(ProblemKind::Ipv6, Severity::Advice, cause, next));
+        report
+            .problems
+            .push(Problem::new(ProblemKind::Ipv6, Severity::Advice, cause, next));
     }
     let mut ports_by_task = BTreeMap::<_, Vec<&PublishedPort>>::new();
     for port in state.published.iter().filter(|port| !port.loopback_only) {
@@ -34,11 +40,18 @@ pub(super) async fn check(state: &DesiredState, report: &mut NodeReport) {
     }
     for (path, ports) in ports_by_task {
         // A task that has just ended has no namespace any more.
-        let listeners = netns::run_in(path, || Ok(sockets::listeners())).await.unwrap_or_default();
+        let listeners = netns::run_in(path, || Ok(sockets::listeners()))
+            .await
+            .unwrap_or_default();
         for port in ports {
-            let protocol =
-                if port.protocol == desired::Protocol::Udp { Protocol::Udp } else { Protocol::Tcp };
-            let own = listeners.iter().filter(|it| (it.protocol, it.port) == (protocol, port.target.get()));
+            let protocol = if port.protocol == desired::Protocol::Udp {
+                Protocol::Udp
+            } else {
+                Protocol::Tcp
+            };
+            let own = listeners
+                .iter()
+                .filter(|it| (it.protocol, it.port) == (protocol, port.target.get()));
             if sockets::is_ipv4_only(own.map(|it| it.address)) {
                 report.ipv4_only.insert((port.service.clone(), port.target.get()));
             }

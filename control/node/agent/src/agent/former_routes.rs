@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh_core::assignment::ServiceView;
-use mesh_core::id::ServiceId;
+use mesh_model::assignment::ServiceView;
+use mesh_model::id::ServiceId;
 use mesh_route::{DRAIN_LIMIT, Routing};
 use tokio::time::timeout;
 
@@ -23,14 +23,20 @@ impl Agent {
         let mut draining = BTreeMap::new();
         for (id, entry) in &mut self.tasks {
             let service = entry.task.service;
-            let [old, new] = [before, &self.set.services]
-                .map(|services| services.get(&service).map(|it| &it.routing).filter(|it| !it.is_empty()));
+            let [old, new] = [before, &self.set.services].map(|services| {
+                services
+                    .get(&service)
+                    .map(|it| &it.routing)
+                    .filter(|it| !it.is_empty())
+            });
             if new.is_some() {
                 entry.last_routing = None;
             } else if let Some(old) = old {
                 entry.last_routing = Some(Arc::clone(old));
                 if self.set.names.services.contains_key(&service) {
-                    let (_, tasks) = draining.entry(service).or_insert_with(|| (Arc::clone(old), Vec::new()));
+                    let (_, tasks) = draining
+                        .entry(service)
+                        .or_insert_with(|| (Arc::clone(old), Vec::new()));
                     let prepared = entry.run.prepared.as_ref().filter(|_| !entry.uses_host_network());
                     tasks.extend(prepared.map(|it| (*id, it.netns.clone())));
                 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::name::is_sandbox;
-use mesh_core::object::{Health, Startup, Succession, TaskState};
+use mesh_model::id::TaskId;
+use mesh_model::name::is_sandbox;
+use mesh_model::object::{Health, Startup, Succession, TaskState};
 use mesh_process::essential;
 use tokio::sync::watch;
 
@@ -19,7 +19,9 @@ impl Agent {
     /// Starts, updates or stops the watcher of a task. Call this before the task advances, so that a task that has to
     /// listen first does not become `Running`.
     pub(super) fn sync_port_watcher(&mut self, id: TaskId) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         let Some((interest, prepared)) = interest(entry).zip(entry.run.prepared.as_ref()) else {
             entry.port_watcher = None;
             return;
@@ -30,19 +32,29 @@ impl Agent {
         }
         let ports = entry.run.listening.ports.clone();
         // Only the watcher applies the deadlines, because the task may have begun to listen while meshd was stopped.
-        let known = Listening { startup: interest.startup(&ports, Duration::ZERO), ports };
+        let known = Listening {
+            startup: interest.startup(&ports, Duration::ZERO),
+            ports,
+        };
         let (watcher, interests) = watch::channel(interest);
         let events = self.events.clone();
         let report = move |listening| drop(events.send(Event::Listening { task: id, listening }));
-        let watching =
-            listeners::watch(prepared.netns.clone(), entry.age(), known.clone(), interests, report);
+        let watching = listeners::watch(
+            prepared.netns.clone(),
+            entry.age(),
+            known.clone(),
+            interests,
+            report,
+        );
         essential::spawn("port watcher", watching);
         entry.port_watcher = Some(watcher);
         self.set_listening(id, known);
     }
 
     pub(super) fn set_listening(&mut self, id: TaskId, listening: Listening) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if interest(entry).is_none() || entry.run.listening == listening {
             return;
         }
@@ -60,7 +72,14 @@ impl Agent {
 }
 
 /// Returns the inputs of the task's watcher, or `None` if the task needs none.
-fn interest(ManagedTask { task, run, port_watcher, .. }: &ManagedTask) -> Option<Interest> {
+fn interest(
+    ManagedTask {
+        task,
+        run,
+        port_watcher,
+        ..
+    }: &ManagedTask,
+) -> Option<Interest> {
     let may_serve =
         !task.endpoints.is_empty() && task.job_iteration.is_none() && !is_sandbox(task.service_name.as_str());
     let runs = matches!(run.process, Process::Running { .. }) && !run.state.is_final();
@@ -72,8 +91,14 @@ fn interest(ManagedTask { task, run, port_watcher, .. }: &ManagedTask) -> Option
         Startup::Overdue(_) => return None,
         Startup::Done if run.state == TaskState::Running || port_watcher.is_some() => None,
         // A task that counts as running no longer fails for a port.
-        Startup::Opening => succession.map(|it| Succession { required: BTreeSet::new(), ..it }),
+        Startup::Opening => succession.map(|it| Succession {
+            required: BTreeSet::new(),
+            ..it
+        }),
         Startup::Done | Startup::Awaiting(_) => succession,
     };
-    Some(Interest { awaited, is_stopping: run.wanted >= Wanted::Stopped })
+    Some(Interest {
+        awaited,
+        is_stopping: run.wanted >= Wanted::Stopped,
+    })
 }

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::object::TaskCause;
+use mesh_model::id::TaskId;
+use mesh_model::object::TaskCause;
 use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::error::chain;
@@ -56,7 +56,9 @@ impl Agent {
     /// For `Operation::Prepare`, this converts the task's spec with `launch::launch` and passes the result to
     /// `Runtime::prepare`.
     pub(super) fn begin(&mut self, id: TaskId, operation: Operation) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         let (runtime, events) = (self.runtime.clone(), self.events.clone());
         let images = self.images.clone();
         let launch = (operation == Operation::Prepare)
@@ -64,7 +66,12 @@ impl Agent {
             .transpose();
         let stop_requested = entry.stop_requested.clone();
         let on_host = entry.uses_host_network();
-        let netns = entry.run.prepared.as_ref().filter(|_| !on_host).map(|it| it.netns.clone());
+        let netns = entry
+            .run
+            .prepared
+            .as_ref()
+            .filter(|_| !on_host)
+            .map(|it| it.netns.clone());
         let grace_period = entry.task.spec.container.stop_grace();
         let drain = (operation == Operation::Drain).then(|| entry.begin_drain());
         let span = tracing::error_span!(parent: None, "task", name = %entry.task.name(), ?operation);
@@ -73,9 +80,10 @@ impl Agent {
                 Operation::Prepare => match launch {
                     Ok(None) => Ok(Outcome::Cancelled),
                     Ok(Some(launch)) => prepare(&*runtime, launch, images, &stop_requested, &events).await,
-                    Err(error) => {
-                        Ok(Outcome::Failed(Failure { error: error.to_string(), origin: Origin::Spec }))
-                    }
+                    Err(error) => Ok(Outcome::Failed(Failure {
+                        error: error.to_string(),
+                        origin: Origin::Spec,
+                    })),
                 },
                 Operation::Start => runtime.start(&id).await.map(Outcome::Started),
                 // Skip connection draining for a task that shares the node's network namespace. The task's connections
@@ -97,7 +105,10 @@ impl Agent {
                 Operation::Remove => Ok(remove(&*runtime, &id, &events).await),
             };
             let outcome = done.unwrap_or_else(|error| Outcome::Failed(failure(&error)));
-            tracing::debug!(failed = matches!(outcome, Outcome::Failed(_)), "task operation finished");
+            tracing::debug!(
+                failed = matches!(outcome, Outcome::Failed(_)),
+                "task operation finished"
+            );
             // Ignore a send error, which means that the agent has stopped. A restarted agent reads the task's state
             // from the runtime.
             let _ = events.send(Event::Done { task: id, outcome });
@@ -114,7 +125,10 @@ fn failure(error: &RuntimeError) -> Failure {
         Origin::Node if !error.is_shortage() => Origin::Task,
         origin => origin,
     };
-    Failure { error: error.to_string(), origin }
+    Failure {
+        error: error.to_string(),
+        origin,
+    }
 }
 
 /// Prepares a task, after downloading its image if the runtime lacks it. Returns `Outcome::Cancelled` if
@@ -133,7 +147,13 @@ async fn prepare(
         (prepared, _) => return prepared.map(Outcome::Prepared),
     };
     let fetched = tokio::spawn(
-        fetch(Arc::clone(&images), launch.id, launch.image.clone(), stop_requested.clone()).in_current_span(),
+        fetch(
+            Arc::clone(&images),
+            launch.id,
+            launch.image.clone(),
+            stop_requested.clone(),
+        )
+        .in_current_span(),
     );
     let fetched = async { fetched.await.unwrap_or(Err(FetchError::NoManager)) };
     let mut fetching = pin!(stop_requested.run_until_cancelled(fetched));
@@ -142,7 +162,10 @@ async fn prepare(
         if let Ok(fetched) = timeout(delay, &mut fetching).await {
             break fetched;
         }
-        let _ = agent.send(Event::AwaitsImage { task: launch.id, received: images.received(&launch.image) });
+        let _ = agent.send(Event::AwaitsImage {
+            task: launch.id,
+            received: images.received(&launch.image),
+        });
         delay = DOWNLOAD_REPORT_INTERVAL;
     };
     match fetched {
@@ -187,7 +210,10 @@ fn fetch_to_runtime_error(image: &str, error: FetchError) -> RuntimeError {
         {
             fetch_to_runtime_error(&image, *node)
         }
-        reason => RuntimeError::NotFetched { image, reason: chain(&reason) },
+        reason => RuntimeError::NotFetched {
+            image,
+            reason: chain(&reason),
+        },
     }
 }
 

@@ -8,22 +8,35 @@ use mesh_process::clock::monotonic_now;
 use super::Agent;
 use crate::handle::Event;
 use crate::network::facts::LocalFacts;
-use crate::network::reachability;
+use crate::network::{reachability, withdrawals};
 use crate::session::outbox::UnschedulableCause;
 use crate::tasks::state_machine::EndpointPhase;
 
 impl Agent {
     fn facts(&self) -> LocalFacts {
-        let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local(&self.set)?)));
-        let probed =
-            if self.set.settings.encryption.encrypts() { &self.tunnels.probed } else { &self.probed };
+        let local = self
+            .tasks
+            .iter()
+            .filter_map(|(id, entry)| Some((*id, entry.local(&self.set)?)));
+        let probed = if self.set.settings.encryption.encrypts() {
+            &self.tunnels.probed
+        } else {
+            &self.probed
+        };
         let peers = reachability::by_node(&self.set, probed);
+        let runs = self.tasks.values().map(|entry| withdrawals::OwnTask {
+            endpoints: &entry.task.endpoints,
+            withdrawal: withdrawals::of_run(&entry.run, entry.status.state),
+        });
+        let knows_all_tasks = self.unknown.is_empty() && self.outbox.outage().is_some();
         LocalFacts {
             node: self.node.clone(),
             tasks: local.collect(),
             peers,
             dead_tunnels: self.tunnels.dead(&self.probed),
             holds: self.holds.clone(),
+            withdrawn: withdrawals::of_peers(&self.set, self.node.id, probed),
+            own_withdrawals: withdrawals::own(&self.set, runs, knows_all_tasks),
         }
     }
 
@@ -66,7 +79,8 @@ impl Agent {
         self.state.send_modify(|state| state.network_rebuilds += 1);
         let (old, new) = self.renderer.render(&self.set, facts, monotonic_now());
         self.holds.clone_from(&facts.holds);
-        self.outbox.put_reachable(reachability::reachable_down_nodes(&self.renderer.summary, facts));
+        self.outbox
+            .put_reachable(reachability::reachable_down_nodes(&self.renderer.summary, facts));
         if old.as_ref().or(self.views.borrow().view.as_deref()) == Some(&new) {
             return;
         }
@@ -83,7 +97,9 @@ impl Agent {
     fn last_attempted(&self) -> u64 {
         self.network_error
             .as_ref()
-            .map_or(self.applied, |(failed_generation, _)| self.applied.max(*failed_generation))
+            .map_or(self.applied, |(failed_generation, _)| {
+                self.applied.max(*failed_generation)
+            })
     }
 
     /// Sets a task's `settled` flag once the dataplane has updated the task's network endpoints. A starting or stopping
@@ -110,13 +126,17 @@ impl Agent {
     pub(super) fn report_network_error(&mut self) {
         // Mark the node as unschedulable only if the whole network configuration failed to apply. If only some
         // endpoints failed, the configuration still counts as applied.
-        let unschedulable_reason =
-            self.network_error.as_ref().filter(|(failed_generation, _)| *failed_generation > self.applied);
+        let unschedulable_reason = self
+            .network_error
+            .as_ref()
+            .filter(|(failed_generation, _)| *failed_generation > self.applied);
         self.outbox.set_unschedulable(
             UnschedulableCause::Network,
             unschedulable_reason.map_or("", |(_, reason)| reason),
         );
-        let Some((generation, reason)) = &self.network_error else { return };
+        let Some((generation, reason)) = &self.network_error else {
+            return;
+        };
         for (id, entry) in &mut self.tasks {
             if entry.required_generation <= *generation && entry.set_network_error(reason) {
                 self.outbox.put(*id, entry.status.clone());

@@ -4,18 +4,17 @@
 //! This module does not remove leftover network interfaces or pinned BPF objects. `Dataplane::apply` removes them once
 //! the desired network no longer contains them. The crate documentation describes the whole restart sequence.
 
-use mesh_core::command::sandbox_spec;
-use mesh_core::id::TaskId;
-use mesh_core::name::NameError;
-use mesh_core::object::{Task, TaskState};
-use mesh_core::spec::{ContainerSpec, Placement, RestartPolicy, TaskSpec};
+use mesh_model::id::TaskId;
+use mesh_model::name::NameError;
+use mesh_model::object::{Task, TaskState};
+use mesh_model::spec::{ContainerSpec, Placement, RestartPolicy, TaskSpec, sandbox_spec};
 use mesh_runtime::task::{ExistingTask, RunState, TaskLaunch};
 use tokio::sync::oneshot;
 
 use super::Agent;
 use crate::saved_state::{SavedState, SavedTask};
 use crate::tasks::managed_task::ManagedTask;
-use crate::tasks::state_machine::{EndpointPhase, Failure, Process, TaskRun, Wanted, is_final};
+use crate::tasks::state_machine::{EndpointPhase, Failure, Interruption, Process, TaskRun, Wanted, is_final};
 use crate::tasks::unassigned;
 
 impl Agent {
@@ -24,10 +23,16 @@ impl Agent {
     pub(super) fn adopt(&mut self, saved: SavedState, found: Vec<ExistingTask>) {
         self.last_dns_client = saved.last_dns_client;
         self.holds = saved.holds;
-        // Skip standalone containers (those without a service), because the API server manages them.
-        let found = found.into_iter().filter(|found| found.launch.standalone.is_none());
+        // Skip standalone containers (those without a service), because `mesh-standalone` manages them.
+        let found = found
+            .into_iter()
+            .filter(|found| found.launch.standalone.is_none());
         self.unknown = found.map(|found| (found.launch.id, found)).collect();
-        for (id, task) in saved.tasks {
+        for (id, mut task) in saved.tasks {
+            // The runtime may recognize more local data than the release that started the task.
+            if let Some((container, found)) = task.status.container.as_mut().zip(self.unknown.get(&id)) {
+                container.local_data = found.prepared.local_data;
+            }
             let known = saved.set.tasks.get(&id);
             let wanted = known.map_or(Wanted::Gone, |task| Wanted::of(task.desired_state));
             self.outbox.put(id, task.status.clone());
@@ -47,7 +52,11 @@ impl Agent {
         let id = saved.task.id;
         let found = self.unknown.remove(&id);
         let is_interrupted = found.as_ref().is_some_and(|found| found.is_interrupted);
-        let mut run = TaskRun::adopted(wanted, saved.status.state, found.map(|it| (it.prepared, it.state)));
+        let mut run = TaskRun::adopted(
+            wanted,
+            saved.status.state,
+            found.map(|it| (it.prepared, it.state)),
+        );
         if saved.dns_client.is_none() {
             // A task gets its `dns_client` address when it is attached to its networks. This task has no such address,
             // so mark it as detached. The agent will attach it later.
@@ -56,8 +65,12 @@ impl Agent {
         }
         let container = &saved.task.spec.container;
         run.until_exit = container.label_values().until_exit;
-        run.interrupted = is_interrupted;
-        run.is_lost |= run.process.has_ended() && run.prepared.as_ref().is_some_and(|it| !it.netns.exists());
+        if is_interrupted {
+            run.interrupt(Interruption::Runtime);
+        }
+        if run.process.has_ended() && run.prepared.as_ref().is_some_and(|it| !it.netns.exists()) {
+            run.interrupt(Interruption::Lost);
+        }
         run.restarts = saved.status.restarts();
         let has_contents = !container.secrets.is_empty() || !container.configs.is_empty();
         if has_contents && run.process == Process::None && !is_final(run.state) {
@@ -85,8 +98,13 @@ impl Agent {
         started: oneshot::Sender<Result<(), Failure>>,
     ) {
         let spec = sandbox_spec(container, None);
-        let Ok(task) = unassigned::task(id, "run", spec, TaskState::Assigned) else { return };
-        let saved = SavedTask::from_task(Task { desired_state: TaskState::Running, ..task });
+        let Ok(task) = unassigned::task(id, "run", spec, TaskState::Assigned) else {
+            return;
+        };
+        let saved = SavedTask::from_task(Task {
+            desired_state: TaskState::Running,
+            ..task
+        });
         let mut entry = ManagedTask::new(saved, TaskRun::new(Wanted::Running));
         entry.started = Some(started);
         self.tasks.insert(id, entry);
@@ -95,7 +113,11 @@ impl Agent {
 
     /// Starts managing every assigned task that the agent does not track yet.
     pub(super) fn add_assigned_tasks(&mut self) {
-        let assigned = self.set.tasks.values().filter(|task| !self.tasks.contains_key(&task.id));
+        let assigned = self
+            .set
+            .tasks
+            .values()
+            .filter(|task| !self.tasks.contains_key(&task.id));
         let assigned: Vec<Task> = assigned.cloned().collect();
         for task in assigned {
             let wanted = Wanted::of(task.desired_state);
@@ -105,8 +127,21 @@ impl Agent {
 
     /// Schedules the removal of the runtime's tasks that are neither in the saved state nor in the assignments.
     pub(super) fn discard_unknown(&mut self) {
-        for (id, ExistingTask { launch, prepared, state, .. }) in std::mem::take(&mut self.unknown) {
-            let reached = if state == RunState::Prepared { TaskState::Ready } else { TaskState::Running };
+        for (
+            id,
+            ExistingTask {
+                launch,
+                prepared,
+                state,
+                ..
+            },
+        ) in std::mem::take(&mut self.unknown)
+        {
+            let reached = if state == RunState::Prepared {
+                TaskState::Ready
+            } else {
+                TaskState::Running
+            };
             let task = match launched(&launch, reached) {
                 Ok(task) => task,
                 Err(error) => {
@@ -121,14 +156,17 @@ impl Agent {
             // for.
             run.endpoint_phase = EndpointPhase::Draining;
             run.settled = true;
-            self.tasks.insert(id, ManagedTask::new(SavedTask::from_task(task), run));
+            self.tasks
+                .insert(id, ManagedTask::new(SavedTask::from_task(task), run));
         }
     }
 
     /// Records that the process of task `id` has ended, although its exit code is not known yet. The task is reported
     /// as failing, so that all nodes stop sending traffic to it.
     pub(super) fn gone(&mut self, id: TaskId) {
-        let Some(entry) = self.tasks.get_mut(&id) else { return };
+        let Some(entry) = self.tasks.get_mut(&id) else {
+            return;
+        };
         if matches!(entry.run.process, Process::Running { .. }) {
             entry.run.mark_process_gone();
             entry.health_unreported = true;
@@ -162,5 +200,10 @@ fn launched(launch: &TaskLaunch, state: TaskState) -> Result<Task, NameError> {
         networks: Vec::new(),
         force_update: 0,
     };
-    unassigned::task(launch.id, launch.name.split('.').next().unwrap_or_default(), spec, state)
+    unassigned::task(
+        launch.id,
+        launch.name.split('.').next().unwrap_or_default(),
+        spec,
+        state,
+    )
 }

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_core::encryption::{REPORTED_MAX, Stage};
 use mesh_dataplane::netlink::Netlink;
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::{Dataplane, PathFault, PathStatuses};
@@ -21,6 +20,7 @@ use mesh_encryption::client::Launch;
 use mesh_encryption::{PeerStatus, PrivateKey, Settings, Status};
 use mesh_helper::client::Supervisor;
 use mesh_identity::tls::NodeIdentity;
+use mesh_model::encryption::{REPORTED_MAX, Stage};
 use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
@@ -118,9 +118,17 @@ impl Encryption {
     /// If the settings have changed, waits briefly for the server to apply them, so that the first packets of a new
     /// task are not dropped.
     pub async fn apply(&self, desired: Option<&DesiredEncryption>, is_applied: bool) {
-        let stage = if let Target::Encrypt(old) = &*self.target.borrow() { old.stage } else { Stage::Off };
+        let stage = if let Target::Encrypt(old) = &*self.target.borrow() {
+            old.stage
+        } else {
+            Stage::Off
+        };
         let target = desired.cloned().map_or(Target::Stopped, |it| {
-            Target::Encrypt(if is_applied { it } else { DesiredEncryption { stage, ..it } })
+            Target::Encrypt(if is_applied {
+                it
+            } else {
+                DesiredEncryption { stage, ..it }
+            })
         });
         if *self.target.borrow() != target {
             self.target.send_replace(target);
@@ -163,7 +171,12 @@ pub fn load_keys(run_dir: &Path, identity: &NodeIdentity, describer: &Describer)
 
 /// Loads or generates this node's key ring, saves it, and adds its public keys to the node description.
 fn own_keys(file: &KeyRingFile, describer: &Describer) -> KeyRing {
-    publish(file.load().unwrap_or_else(|| KeyRing::default().rotated(rand::random())), file, describer)
+    publish(
+        file.load()
+            .unwrap_or_else(|| KeyRing::default().rotated(rand::random())),
+        file,
+        describer,
+    )
 }
 
 fn publish(ring: KeyRing, file: &KeyRingFile, describer: &Describer) -> KeyRing {
@@ -221,10 +234,17 @@ impl Reconciler {
                 Err(_) => {}
             }
             failed = sessions.is_err();
-            let desired = if let Target::Encrypt(desired) = &target { Some(desired) } else { None };
+            let desired = if let Target::Encrypt(desired) = &target {
+                Some(desired)
+            } else {
+                None
+            };
             let probed = probed(desired, &sessions);
             self.report_health(&probed);
-            self.report_stage(desired.filter(|it| !failed || it.stage != Stage::Preparing), &probed);
+            self.report_stage(
+                desired.filter(|it| !failed || it.stage != Stage::Preparing),
+                &probed,
+            );
             query.take().map(|query| query.send(sessions));
             let serves = !failed && desired.is_some();
             let wait = if serves && !probed.is_empty() {
@@ -251,7 +271,7 @@ impl Reconciler {
         }
     }
 
-    /// Reports this node's progress to the leader, which advances the stage (`mesh_core::encryption`).
+    /// Reports this node's progress to the leader, which advances the stage (`mesh_model::encryption`).
     fn report_stage(&self, desired: Option<&DesiredEncryption>, probed: &Status) {
         let stage = desired.map(|it| it.stage).filter(|stage| *stage != Stage::Off);
         let has_ipsec = LazyCell::new(|| {
@@ -276,7 +296,9 @@ impl Reconciler {
                 self.held_port = mesh_encryption::hold_port();
             }
         }
-        let Target::Encrypt(desired) = target else { return Ok(BTreeMap::new()) };
+        let Target::Encrypt(desired) = target else {
+            return Ok(BTreeMap::new());
+        };
         if let Some(ring) = self.ring.confirmed(&desired.distributed_keys, now()) {
             self.ring = publish(ring, &self.file, &self.describer);
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
@@ -288,7 +310,10 @@ impl Reconciler {
             self.server.publish(launch.clone(), Arc::default()).await?;
             self.held_port.clear();
         }
-        let settings = Settings { keys: self.ring.keys.clone(), ..desired.settings.clone() };
+        let settings = Settings {
+            keys: self.ring.keys.clone(),
+            ..desired.settings.clone()
+        };
         Ok(self.server.publish(launch, Arc::new(settings)).await?)
     }
 }
@@ -296,6 +321,13 @@ impl Reconciler {
 /// Returns the state of each desired tunnel. The state is unknown if the server does not report it.
 fn probed(desired: Option<&DesiredEncryption>, sessions: &Sessions) -> Status {
     let peers = desired.iter().flat_map(|it| it.settings.peers.keys());
-    let status = |number| sessions.as_ref().ok().and_then(|all| all.get(number)).copied().unwrap_or_default();
+    let status = |number| {
+        sessions
+            .as_ref()
+            .ok()
+            .and_then(|all| all.get(number))
+            .cloned()
+            .unwrap_or_default()
+    };
     peers.map(|number| (*number, status(number))).collect()
 }

@@ -12,8 +12,8 @@ mod process;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_core::engine_info::GatewayStatus;
 use mesh_helper::Error;
+use mesh_model::engine_info::GatewayStatus;
 use mesh_proxy::gateway::client::{Keys, Launch};
 use mesh_proxy::gateway::protocol::{Status, Table, Unready, Upstream};
 use tokio::sync::{Mutex, watch};
@@ -40,7 +40,9 @@ pub fn readiness_socket(run_dir: &Path) -> PathBuf {
 /// Waits until a gateway that no agent supervises has finished its requests. Fails if it cannot be ended.
 pub async fn drain(run_dir: &Path) -> Result<(), Error> {
     mesh_helper::client::stop(&readiness_socket(run_dir)).await?;
-    mesh_helper::client::drain::<Launch>(&socket(run_dir)).await?.await
+    mesh_helper::client::drain::<Launch>(&socket(run_dir))
+        .await?
+        .await
 }
 
 /// A handle to the node's gateway and readiness port.
@@ -76,7 +78,12 @@ impl Gateway {
             is_host_shutdown: false,
         };
         let readiness_failure = state.readiness.failure.subscribe();
-        Self { netns, describer: describer.clone(), readiness_failure, state: state.into() }
+        Self {
+            netns,
+            describer: describer.clone(),
+            readiness_failure,
+            state: state.into(),
+        }
     }
 
     /// Advances the stop of a gateway that `view` does not need. Call this before the dataplane applies `view`.
@@ -89,7 +96,8 @@ impl Gateway {
                 return;
             }
             Some(desired) if state.routes.is_published() => {
-                self.publish_routes(state, desired, Some(Unready::GatewayStopping)).await;
+                self.publish_routes(state, desired, Some(Unready::GatewayStopping))
+                    .await;
                 Instant::now() < state.routes.noticed_at || !state.routes.drain().await
             }
             _ => !state.routes.drain().await,
@@ -110,11 +118,17 @@ impl Gateway {
             .then_some(Unready::ShuttingDown)
             .or(view.readiness.unready)
             .or((!is_applied).then_some(Unready::Network));
-        if let Some(desired) = view.gateway.as_ref().filter(|it| !it.is_leaving && view.state.has_gateway()) {
+        if let Some(desired) = view
+            .gateway
+            .as_ref()
+            .filter(|it| !it.is_leaving && view.state.has_gateway())
+        {
             unready = self.publish_routes(state, desired, unready).await;
         }
         state.had_failed = state.routes.failure.borrow().is_some();
-        let Some(port) = view.readiness.port else { return state.readiness.stop().await };
+        let Some(port) = view.readiness.port else {
+            return state.readiness.stop().await;
+        };
         let launch = Launch::for_readiness(state.readiness.control.clone(), port);
         let unready = unready.or(state.had_failed.then_some(Unready::GatewayFailed));
         state.readiness.publish(launch, Table::default(), unready).await;
@@ -140,8 +154,10 @@ impl Gateway {
                 }
             };
         }
-        let mut table =
-            state.keys.as_ref().map_or_else(|| desired.table.clone(), |keys| keys.complete(&desired.table));
+        let mut table = state
+            .keys
+            .as_ref()
+            .map_or_else(|| desired.table.clone(), |keys| keys.complete(&desired.table));
         table.settings.awaits_keys = desired.is_restored && table.lacks_keys();
         let unready = unready.or(table.settings.awaits_keys.then_some(Unready::NoKeys));
         let launch = Launch::new(state.routes.control.clone(), desired.ports, self.netns.clone());
@@ -152,7 +168,11 @@ impl Gateway {
     /// Returns when the node's network must be applied again. The call is cancel safe.
     pub(crate) async fn outdated(&self) {
         let state = self.state.lock().await;
-        let State { had_failed, is_stopping, .. } = *state;
+        let State {
+            had_failed,
+            is_stopping,
+            ..
+        } = *state;
         let mut failure = state.routes.failure.subscribe();
         drop(state);
         if is_stopping {
@@ -175,7 +195,17 @@ impl Gateway {
 
     /// Returns the tasks of `service` in the table that was last sent to the gateway.
     pub async fn upstream(&self, service: &str) -> Option<Upstream> {
-        Some(self.state.lock().await.routes.table()?.services.get(service)?.upstream.clone())
+        Some(
+            self.state
+                .lock()
+                .await
+                .routes
+                .table()?
+                .services
+                .get(service)?
+                .upstream
+                .clone(),
+        )
     }
 
     /// Returns a finding for `meshctl doctor` if the readiness port is not served.
@@ -197,9 +227,15 @@ impl Gateway {
 
 fn report(describer: &Describer, outcome: Result<&Status, &Error>) {
     let status = match outcome.cloned() {
-        Ok(Status { routes: mut problems, certificates, .. }) => {
+        Ok(Status {
+            routes: mut problems,
+            certificates,
+            ..
+        }) => {
             problems.extend(
-                certificates.into_iter().map(|(host, reason)| (format!("certificate {host}"), reason)),
+                certificates
+                    .into_iter()
+                    .map(|(host, reason)| (format!("certificate {host}"), reason)),
             );
             GatewayStatus::Serving { problems }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_abi::edge::CLIENT_GROUPS;
 use mesh_policy::{Label, PolicyCount};
-use mesh_process::limits::Resource;
+use mesh_process::limits::{Owner, Resource};
 use mesh_proxy::report::{self, Metered, OTHER_METHODS, Reader, Report, Series, Source};
 use mesh_proxy::{gateway, request_proxy};
 use mesh_traffic::{Counts, Edge, Party, Sample};
@@ -67,12 +67,16 @@ impl Proxy for Gateway {
     }
 
     fn caller(source: Source) -> Option<Party> {
-        if let Source::Route(route) = source { Some(Party::route(&route)) } else { None }
+        if let Source::Route(route) = source {
+            Some(Party::route(&route))
+        } else {
+            None
+        }
     }
 
     fn record_limit(owner: String) {
         if let Ok(client) = owner.parse::<std::net::IpAddr>() {
-            CLIENT_SHARE.reached(format_args!("client {}", client.to_canonical()));
+            CLIENT_SHARE.reached(Owner::client(client.to_canonical()));
         }
     }
 }
@@ -117,7 +121,10 @@ pub struct ProxyReader {
 impl ProxyReader {
     /// Creates a reader for the proxies whose control sockets are in `run_dir`. The proxies need not be running.
     pub fn new(run_dir: PathBuf) -> Self {
-        Self { run_dir, feeds: Default::default() }
+        Self {
+            run_dir,
+            feeds: Default::default(),
+        }
     }
 
     /// Maintains the limits record on a node without traffic metrics. Never returns.
@@ -157,14 +164,20 @@ impl Feed {
     async fn read<P: Proxy>(&mut self, run_dir: &Path) -> Vec<Sample> {
         if self.query.is_empty() {
             let socket = P::socket(run_dir);
-            self.query.spawn(async move { Reader::<P>::connect(&socket).await.ok()?.report().await.ok() });
+            self.query
+                .spawn(async move { Reader::<P>::connect(&socket).await.ok()?.report().await.ok() });
         }
         let Ok(Some(Ok(report))) = timeout(REPORT_TIMEOUT, self.query.join_next()).await else {
             return Vec::new();
         };
         let report = report.unwrap_or_default();
         report.limited.into_iter().for_each(P::record_limit);
-        for report::Edge { source, service, port } in report.not_http {
+        for report::Edge {
+            source,
+            service,
+            port,
+        } in report.not_http
+        {
             let target = Party::Service(service);
             if let Some(caller) = P::caller(source).filter(|it| it.is_valid() && target.is_valid()) {
                 NOT_HTTP.reached(format_args!("traffic from {caller} to {target}:{port}"));
@@ -172,19 +185,38 @@ impl Feed {
         }
         let traffic;
         [traffic, self.gauges] = samples::<P>(report.traffic);
-        if std::mem::replace(&mut self.has_read, true) { traffic } else { Vec::new() }
+        if std::mem::replace(&mut self.has_read, true) {
+            traffic
+        } else {
+            Vec::new()
+        }
     }
 }
 
 /// Returns the counters and the gauges of each edge, task and method. Skips invalid series.
 fn samples<P: Proxy>(traffic: Vec<(Series, Counts)>) -> [Vec<Sample>; 2] {
     let mut sums = BTreeMap::<_, Counts>::new();
-    for (Series { edge: report::Edge { source, service, port }, task, client, method }, mut counts) in traffic
+    for (
+        Series {
+            edge:
+                report::Edge {
+                    source,
+                    service,
+                    port,
+                },
+            task,
+            client,
+            method,
+        },
+        mut counts,
+    ) in traffic
     {
         let (service, (task, version)) = (Party::Service(service), task.unzip());
         let is_valid =
             |caller: &Party| caller.is_valid() && service.is_valid() && client <= P::CLIENT_GROUP_MAX;
-        let Some(caller) = P::caller(source).filter(is_valid) else { continue };
+        let Some(caller) = P::caller(source).filter(is_valid) else {
+            continue;
+        };
         // The fallback also relays TLS connections, whose failures must not make its edge count requests.
         if counts.is_http() || caller != Party::route("*") {
             counts.mark_proxied();
@@ -193,21 +225,47 @@ fn samples<P: Proxy>(traffic: Vec<(Series, Counts)>) -> [Vec<Sample>; 2] {
             counts.open = 0;
         }
         let mut add = |caller, target, port, version, client| {
-            sums.entry((Edge { caller, target, port, udp: false }, version, client))
-                .or_default()
-                .add(&counts);
+            sums.entry((
+                Edge {
+                    caller,
+                    target,
+                    port,
+                    udp: false,
+                },
+                version,
+                client,
+            ))
+            .or_default()
+            .add(&counts);
         };
         add(caller, service.clone(), port, version.unwrap_or(0), client);
         if let Some(task) = task.map(Party::Task).filter(Party::is_valid) {
             add(service.clone(), task, PROXIED_PORT, 0, 0);
         }
         let method = Some(Party::Method(method)).filter(Party::is_valid);
-        add(service, method.unwrap_or_else(|| Party::Method(OTHER_METHODS.to_owned())), 0, 0, 0);
+        add(
+            service,
+            method.unwrap_or_else(|| Party::Method(OTHER_METHODS.to_owned())),
+            0,
+            0,
+            0,
+        );
     }
     let mut lists = [Vec::new(), Vec::new()];
     for ((edge, version, client), counts) in sums {
-        let gauges = Counts { open: counts.open, waiting: counts.waiting, ..Counts::default() };
-        for (list, counts) in lists.iter_mut().zip([Counts { open: 0, waiting: 0, ..counts }, gauges]) {
+        let gauges = Counts {
+            open: counts.open,
+            waiting: counts.waiting,
+            ..Counts::default()
+        };
+        for (list, counts) in lists.iter_mut().zip([
+            Counts {
+                open: 0,
+                waiting: 0,
+                ..counts
+            },
+            gauges,
+        ]) {
             list.extend((counts != Counts::default()).then(|| Sample {
                 edge: edge.clone(),
                 version,
@@ -226,9 +284,25 @@ mod tests {
     #[test]
     fn proxy_report_is_summed_validated_and_split_into_gauges() {
         let series = |(source, name, client): (Source, &str, u64)| {
-            let edge = report::Edge { source, service: "web".to_owned(), port: 80 };
-            let counts = Counts { responses: [0, 1, 0, 0, 0], open: 2, ..Counts::default() };
-            (Series { edge, task: Some((name.to_owned(), 7)), client, method: name.to_uppercase() }, counts)
+            let edge = report::Edge {
+                source,
+                service: "web".to_owned(),
+                port: 80,
+            };
+            let counts = Counts {
+                responses: [0, 1, 0, 0, 0],
+                open: 2,
+                ..Counts::default()
+            };
+            (
+                Series {
+                    edge,
+                    task: Some((name.to_owned(), 7)),
+                    client,
+                    method: name.to_uppercase(),
+                },
+                counts,
+            )
         };
         let route = |name: &str| Source::Route(name.to_owned());
         let report = [
@@ -240,8 +314,16 @@ mod tests {
             (Source::Container, "t", 1),
         ]
         .map(series);
-        let show = |Sample { edge, version, counts, .. }| {
-            format!("{} {} {version} {} {}", edge.caller, edge.target, counts.proxied, counts.open)
+        let show = |Sample {
+                        edge,
+                        version,
+                        counts,
+                        ..
+                    }| {
+            format!(
+                "{} {} {version} {} {}",
+                edge.caller, edge.target, counts.proxied, counts.open
+            )
         };
         let show = |list: Vec<Sample>| list.into_iter().map(show).collect::<Vec<_>>().join(", ");
         assert_eq!(

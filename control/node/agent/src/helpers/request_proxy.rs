@@ -44,7 +44,10 @@ pub fn socket(run_dir: &Path) -> PathBuf {
 /// Returns advice for each pair of caller and service with open connections that bypass the proxy.
 pub async fn bypass_advice(dataplane: Arc<Dataplane>) -> BTreeSet<String> {
     let unknown = |error: &dyn Display| {
-        [format!("cannot check whether connections bypass the request proxy: {error}")].into()
+        [format!(
+            "cannot check whether connections bypass the request proxy: {error}"
+        )]
+        .into()
     };
     let flows = match spawn_blocking(move || dataplane.unproxied_flows(BYPASSES_MAX)).await {
         Ok(Ok(flows)) => flows,
@@ -94,16 +97,28 @@ enum Phase {
 impl RequestProxy {
     /// Creates the handle without starting a process.
     pub fn new(run_dir: &Path, dataplane: &Dataplane, describer: &Describer) -> Self {
-        let reporter = Reporter { describer: describer.clone(), health: watch::Sender::default() };
+        let reporter = Reporter {
+            describer: describer.clone(),
+            health: watch::Sender::default(),
+        };
         let (control, observer) = (socket(run_dir), reporter.clone());
-        let phase = if control.exists() { Phase::Serving } else { Phase::Stopped };
+        let phase = if control.exists() {
+            Phase::Serving
+        } else {
+            Phase::Stopped
+        };
         Self {
             control,
             netns: dataplane.request_proxy_netns(),
             aliases: dataplane.proxy_aliases(),
             supervisor: Supervisor::observed(move |outcome| observer.report(Some(outcome.copied()))),
             reporter,
-            state: State { phase, table: None, is_pending: false }.into(),
+            state: State {
+                phase,
+                table: None,
+                is_pending: false,
+            }
+            .into(),
         }
     }
 
@@ -133,14 +148,21 @@ impl RequestProxy {
         let (is_first, aliases) = (state.table.is_none(), self.aliases.borrow().clone());
         let has_changed = state.table.get_or_insert_default().update(view, aliases);
         state.is_pending |= is_first || has_changed;
-        let limit = if self.has_failed() { Duration::ZERO } else { PUBLISH_TIMEOUT };
+        let limit = if self.has_failed() {
+            Duration::ZERO
+        } else {
+            PUBLISH_TIMEOUT
+        };
         let _stays_pending = timeout(limit, self.send(&mut state)).await;
     }
 
     async fn send(&self, state: &mut State) {
         if let Some(aliased) = state.table.as_ref().filter(|_| state.is_pending) {
             let launch = Launch::new(self.control.clone(), REQUEST_PROXY_PORT, self.netns.clone());
-            let _reported = self.supervisor.publish(launch, Arc::new(aliased.table.clone())).await;
+            let _reported = self
+                .supervisor
+                .publish(launch, Arc::new(aliased.table.clone()))
+                .await;
             state.is_pending = false;
         }
     }
@@ -152,8 +174,12 @@ impl RequestProxy {
         let (phase, used) = (state.phase, state.table.as_ref().map(|it| it.aliases.clone()));
         drop(state);
         let mut aliases = self.aliases.clone();
-        let changed =
-            async { aliases.wait_for(|it| used.as_ref().is_some_and(|used| used != it)).await.is_ok() };
+        let changed = async {
+            aliases
+                .wait_for(|it| used.as_ref().is_some_and(|used| used != it))
+                .await
+                .is_ok()
+        };
         tokio::select! {
             true = changed => {}
             () = self.end_of(phase) => {}
@@ -176,32 +202,44 @@ impl RequestProxy {
     }
 
     async fn connections(&self) -> Option<usize> {
-        timeout(QUERY_TIMEOUT, connections(&self.control)).await.ok()?.ok()
+        timeout(QUERY_TIMEOUT, connections(&self.control))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Stops the proxy until the dataplane can set up its namespace, and reports `error` as the reason.
     pub(crate) async fn suspend(&self, error: &DataplaneError) {
         tracing::warn!(%error, "cannot set up the request proxy's network namespace; retrying");
-        self.stop(&mut *self.state.lock().await, Phase::NoNamespace, Some(error)).await;
+        self.stop(&mut *self.state.lock().await, Phase::NoNamespace, Some(error))
+            .await;
     }
 
     /// Stops the proxy permanently when the node leaves the cluster. An error is logged.
     pub async fn close(&self) {
-        self.stop(&mut *self.state.lock().await, Phase::Closed, None).await;
+        self.stop(&mut *self.state.lock().await, Phase::Closed, None)
+            .await;
     }
 
     async fn stop(&self, state: &mut State, phase: Phase, cause: Option<&DataplaneError>) {
         if let Err(error) = self.supervisor.stop(self.control.clone()).await {
             tracing::warn!(%error, "failed to stop the request proxy");
         }
-        *state = State { phase, table: None, is_pending: false };
+        *state = State {
+            phase,
+            table: None,
+            is_pending: false,
+        };
         self.reporter.report(cause.map(Err));
     }
 
     /// Returns the tasks behind `port` of a VIP, or `None` unless a running proxy serves that port.
     pub async fn upstream(&self, vni: Vni, vip: Ipv4Addr, port: u16) -> Option<Upstream> {
         let state = self.state.lock().await;
-        let aliased = state.table.as_ref().filter(|_| self.health().is_up == Some(true))?;
+        let aliased = state
+            .table
+            .as_ref()
+            .filter(|_| self.health().is_up == Some(true))?;
         let alias = aliased.aliases.frontends.get(&(vni, vip, port))?;
         Some(aliased.table.frontends.get(alias)?.upstream.clone())
     }
@@ -217,7 +255,9 @@ impl RequestProxy {
     /// Returns a problem if the proxy is dead or hung, and otherwise advice if the proxy has failed recently.
     pub async fn diagnose(&self) -> Result<Option<String>, String> {
         let is_silent = self.health().is_up == Some(true) && self.connections().await.is_none();
-        let Health { is_up, last_failure, .. } = self.health();
+        let Health {
+            is_up, last_failure, ..
+        } = self.health();
         match (is_up, last_failure) {
             (Some(false), Some((_, reason))) => Err(format!(
                 "the request proxy is not running, so new connections are not balanced by request: {reason}"

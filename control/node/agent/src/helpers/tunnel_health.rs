@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use mesh_dataplane::{PathFault, PathStatuses, ProbeResults, Reachability};
+use mesh_dataplane::{PathFault, PathStatuses, ProbeResult, ProbeResults, Reachability, Withdrawals};
 use mesh_encryption::{Liveness, Status};
 
 use crate::network::facts::Tunnel;
@@ -33,13 +33,21 @@ impl TunnelHealth {
         let mut health = Self::default();
         lost.retain(|_, at| now - *at < HOLD_DOWN);
         for (peer, status) in encrypted.iter().map(|(peer, status)| (IpAddr::V4(*peer), status)) {
-            health.dead.extend((!status.is_up()).then_some(Tunnel::Encrypted(peer)));
-            if status.liveness == Liveness::Lost {
+            health
+                .dead
+                .extend((!status.is_up()).then_some(Tunnel::Encrypted(peer)));
+            let reachability = if status.liveness == Liveness::Lost {
                 lost.insert(peer, now);
-                health.probed.insert(peer, Reachability::Lost);
-            } else if status.is_up() && !lost.contains_key(&peer) {
-                health.probed.insert(peer, Reachability::Reachable);
-            }
+                Some(Reachability::Lost)
+            } else {
+                (status.is_up() && !lost.contains_key(&peer)).then_some(Reachability::Reachable)
+            };
+            let withdrawals = status.withdrawals.as_deref().and_then(Withdrawals::decode);
+            let result = ProbeResult {
+                reachability,
+                withdrawals: withdrawals.unwrap_or_default(),
+            };
+            health.probed.insert(peer, result);
         }
         for (peer, status) in vxlan.iter().filter(|(_, status)| status.mtu.is_none()) {
             match status.faults[..] {
@@ -53,8 +61,15 @@ impl TunnelHealth {
 
     /// Returns the tunnels to avoid. `probed` are the results of the plaintext probes, which are more recent.
     pub(crate) fn dead(&self, probed: &ProbeResults) -> BTreeSet<Tunnel> {
-        let silent = self.silent.iter().filter(|peer| !probed.contains_key(peer)).copied();
-        silent.map(Tunnel::Vxlan).chain(self.dead.iter().copied()).collect()
+        let silent = self
+            .silent
+            .iter()
+            .filter(|peer| probed.get(peer).is_none_or(|it| it.reachability.is_none()))
+            .copied();
+        silent
+            .map(Tunnel::Vxlan)
+            .chain(self.dead.iter().copied())
+            .collect()
     }
 }
 
@@ -79,20 +94,47 @@ mod tests {
             (3, Liveness::Up, false, None),
             (12, Liveness::Up, false, Some(Reachability::Reachable)),
         ] {
-            let status = [(PEER, PeerStatus { liveness, ..PeerStatus::default() })].into();
-            let health =
-                TunnelHealth::new(&status, &[].into(), &mut lost, start + Duration::from_secs(seconds));
-            assert_eq!(health.dead(&[].into()).contains(&Tunnel::Encrypted(PEER.into())), is_avoided);
-            assert_eq!(health.probed.into_values().next(), reachability);
+            let status = [(
+                PEER,
+                PeerStatus {
+                    liveness,
+                    ..PeerStatus::default()
+                },
+            )]
+            .into();
+            let health = TunnelHealth::new(
+                &status,
+                &[].into(),
+                &mut lost,
+                start + Duration::from_secs(seconds),
+            );
+            assert_eq!(
+                health.dead(&[].into()).contains(&Tunnel::Encrypted(PEER.into())),
+                is_avoided
+            );
+            assert_eq!(health.probed[&IpAddr::V4(PEER)].reachability, reachability);
         }
     }
 
     #[test]
     fn plaintext_peer_that_never_answered_is_avoided() {
         let is_avoided = |faults: &[PathFault], is_probed: bool| {
-            let paths = [(PEER, PathStatus { faults: faults.to_vec(), ..PathStatus::default() })].into();
-            let probed = is_probed.then_some((PEER.into(), Reachability::Reachable)).into_iter().collect();
-            !TunnelHealth::new(&[].into(), &paths, &mut [].into(), Instant::now()).dead(&probed).is_empty()
+            let paths = [(
+                PEER,
+                PathStatus {
+                    faults: faults.to_vec(),
+                    ..PathStatus::default()
+                },
+            )]
+            .into();
+            let result = ProbeResult {
+                reachability: is_probed.then_some(Reachability::Reachable),
+                ..ProbeResult::default()
+            };
+            let probed = [(PEER.into(), result)].into();
+            !TunnelHealth::new(&[].into(), &paths, &mut [].into(), Instant::now())
+                .dead(&probed)
+                .is_empty()
         };
         let faults = [PathFault::Tunnel { port: 4789 }, PathFault::Probes];
         assert!(is_avoided(&faults, false) && is_avoided(&faults[..1], true));

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, ServiceView};
-use mesh_core::balancing;
-use mesh_core::id::{NetworkId, ServiceId};
-use mesh_core::object::{EndpointId, GATEWAY_NETWORK};
+use mesh_model::assignment::{AssignmentSet, EndpointView, ServiceView};
+use mesh_model::balancing;
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::object::{EndpointId, GATEWAY_NETWORK};
 use mesh_proxy::forward::{Backend, Canary, Method, Role, Upstream};
 
 use crate::network::desired_network::{keep_best, prefer_near};
@@ -23,16 +23,27 @@ pub(crate) fn upstream(
     network: NetworkId,
     endpoints: Option<&BTreeSet<EndpointId>>,
 ) -> Upstream {
-    let tasks = endpoints.into_iter().flatten().filter_map(|id| set.endpoints.get(id));
+    let tasks = endpoints
+        .into_iter()
+        .flatten()
+        .filter_map(|id| set.endpoints.get(id));
     Upstream {
-        backends: backends(set, facts, service, tasks.filter(|view| view.network == network).collect()),
+        backends: backends(
+            set,
+            facts,
+            service,
+            tasks.filter(|view| view.network == network).collect(),
+        ),
         method: match service.balancing.method {
             _ if service.balancing.affinity => Method::Affinity,
             Some(balancing::Method::RoundRobin) => Method::RoundRobin,
             Some(balancing::Method::LeastConnections) => Method::LeastRequests,
             Some(balancing::Method::Maglev) | None => Method::Adaptive,
         },
-        canary: service.canary.map(|it| Canary { version: it.spec_version, percent: it.percent }),
+        canary: service.canary.map(|it| Canary {
+            version: it.spec_version,
+            percent: it.percent,
+        }),
         requests: service.requests.clone(),
         hold_until: holds::deadline(set, &facts.holds, id, HoldScope::Cluster),
     }
@@ -45,7 +56,11 @@ fn backends(
     service: &ServiceView,
     tasks: Vec<&EndpointView>,
 ) -> Vec<Backend> {
-    let mut healthy: Vec<_> = tasks.iter().copied().filter(|view| is_usable(view, facts)).collect();
+    let mut healthy: Vec<_> = tasks
+        .iter()
+        .copied()
+        .filter(|view| is_usable(view, facts))
+        .collect();
     keep_best(&mut healthy, |view| view, set, facts);
     let mut near = healthy.clone();
     prefer_near(&mut near, |view| view, service, set, facts);
@@ -56,7 +71,10 @@ fn backends(
         // Omitting an unreachable task makes a proxy stop waiting for its responses.
         let can_drain = !is_lost(view, facts) && !has_dead_tunnel(view, set, facts);
         Some(Backend {
-            role: roles.get(&view.task).copied().or(can_drain.then_some(Role::Draining))?,
+            role: roles
+                .get(&view.task)
+                .copied()
+                .or(can_drain.then_some(Role::Draining))?,
             task: view.task_name.clone(),
             address: view.address,
             version: view.spec_version,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::spec::GenericAmount;
+use mesh_model::spec::GenericAmount;
 
 /// Parses `KIND=NAME` and `KIND=NUMBER` entries. A kind can have several names or a single number.
 ///
@@ -12,13 +12,19 @@ pub fn parse(given: &[String]) -> Result<BTreeMap<String, GenericAmount>, (Strin
     let mut amounts: BTreeMap<String, GenericAmount> = BTreeMap::new();
     for text in given {
         let wrong = |reason: &str| (text.clone(), reason.to_owned());
-        let (kind, value) = text.split_once('=').ok_or_else(|| wrong("expected KIND=NAME or KIND=NUMBER"))?;
+        let (kind, value) = text
+            .split_once('=')
+            .ok_or_else(|| wrong("expected KIND=NAME or KIND=NUMBER"))?;
         let (kind, value) = (kind.trim(), value.trim());
         if !is_kind(kind) {
-            return Err(wrong("the kind must consist of 1 to 64 letters, digits, '-', '_' or '.'"));
+            return Err(wrong(
+                "the kind must consist of 1 to 64 letters, digits, '-', '_' or '.'",
+            ));
         }
         if !is_name(value) {
-            return Err(wrong("the name must be 1 to 256 characters long, without spaces, ',' or '='"));
+            return Err(wrong(
+                "the name must be 1 to 256 characters long, without spaces, ',' or '='",
+            ));
         }
         let amount = value.parse().map(GenericAmount::Discrete);
         let amount = amount.unwrap_or_else(|_| GenericAmount::Named([value.to_owned()].into()));
@@ -74,13 +80,22 @@ mod tests {
         assert_eq!(amounts["gpu"], GenericAmount::Named(names));
         assert_eq!(amounts["ssd"], GenericAmount::Discrete(2));
         let variables: Vec<_> = environment(&amounts).collect();
-        assert_eq!(variables, ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"]);
+        assert_eq!(
+            variables,
+            ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"]
+        );
     }
 
     #[test]
     fn invalid_generic_resources_are_rejected() {
-        for given in [&["gpu"][..], &["=1"], &["gpu="], &["g u=1"], &["ssd=1", "ssd=2"], &["ssd=1", "ssd=a"]]
-        {
+        for given in [
+            &["gpu"][..],
+            &["=1"],
+            &["gpu="],
+            &["g u=1"],
+            &["ssd=1", "ssd=2"],
+            &["ssd=1", "ssd=a"],
+        ] {
             let (text, reason) = read(given).unwrap_err();
             assert_eq!(text, given[given.len() - 1]);
             assert!(!reason.is_empty());

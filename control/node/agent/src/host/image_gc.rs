@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{ImageLoginRequest, ImageReference, ImageReferences};
 use mesh_runtime::Runtime;
@@ -97,7 +97,9 @@ impl ImageCollector {
                 None => self.fetched.remove(id).await?,
             }
         }
-        let references = candidates.iter().flat_map(|(image, record)| references(image, record));
+        let references = candidates
+            .iter()
+            .flat_map(|(image, record)| references(image, record));
         let needed = self.filter_needed(references.collect()).await?;
         candidates.sort_by_key(|(_, record)| std::cmp::Reverse(record.idle));
         for (image, record) in candidates {
@@ -119,8 +121,14 @@ impl ImageCollector {
         skipped: &mut BTreeMap<Digest, u32>,
     ) -> Result<(), GcError> {
         let (id, reference) = (image.id, &record.reference);
-        let mut facts =
-            Facts { idle: record.idle, disk_percent: self.disk_percent().await?, ..Facts::default() };
+        let is_build = image.labels.contains_key(mesh_model::label::STACK);
+        let disk_percent = self.disk_percent().await?;
+        let mut facts = Facts {
+            idle: record.idle,
+            disk_percent,
+            is_build,
+            ..Facts::default()
+        };
         loop {
             match decide(&self.policy, self.node, &facts) {
                 Decision::FindCopies => facts.copies = Some(self.find_copies(id).await?),
@@ -160,13 +168,23 @@ impl ImageCollector {
         let directory = self.images.directory().await?;
         let disk = tokio::task::spawn_blocking(move || statvfs(&directory)).await;
         let Ok(Ok(disk)) = disk else { return Ok(0) };
-        let blocks = used_percent(disk.blocks().saturating_sub(disk.blocks_free()), disk.blocks_available());
-        let inodes = used_percent(disk.files().saturating_sub(disk.files_free()), disk.files_available());
+        let blocks = used_percent(
+            disk.blocks().saturating_sub(disk.blocks_free()),
+            disk.blocks_available(),
+        );
+        let inodes = used_percent(
+            disk.files().saturating_sub(disk.files_free()),
+            disk.files_available(),
+        );
         Ok(blocks.max(inodes))
     }
 
     fn leader(&self) -> Result<ImagesClient<Channel>, GcError> {
-        self.manager.borrow().clone().map(ImagesClient::new).ok_or(GcError::NoManager)
+        self.manager
+            .borrow()
+            .clone()
+            .map(ImagesClient::new)
+            .ok_or(GcError::NoManager)
     }
 
     async fn filter_needed(&self, references: Vec<String>) -> Result<BTreeSet<String>, GcError> {
@@ -175,9 +193,15 @@ impl ImageCollector {
     }
 
     async fn find_copies(&self, id: Digest) -> Result<Vec<OtherCopy>, GcError> {
-        let found = call(self.leader()?.find_copies(ImageReference { reference: id.to_string() })).await?;
+        let found = call(self.leader()?.find_copies(ImageReference {
+            reference: id.to_string(),
+        }))
+        .await?;
         let copies = found.copies.into_iter().filter_map(|copy| {
-            Some(OtherCopy { node: copy.node_id.parse().ok()?, is_collectable: copy.collectable })
+            Some(OtherCopy {
+                node: copy.node_id.parse().ok()?,
+                is_collectable: copy.collectable,
+            })
         });
         Ok(copies.collect())
     }
@@ -185,7 +209,10 @@ impl ImageCollector {
     /// Returns whether the image can currently be pulled from a registry. The image is looked up by digest, because its
     /// tag may now point to a different image. Returns `false` if the image has no reference with a digest.
     async fn is_in_registry(&self, image: &Summary, record: &FetchRecord) -> bool {
-        let pinned = [&record.reference].into_iter().chain(&image.digests).find(|name| name.contains('@'));
+        let pinned = [&record.reference]
+            .into_iter()
+            .chain(&image.digests)
+            .find(|name| name.contains('@'));
         let Some(pinned) = pinned else { return false };
         let login = self.service_login(&record.reference).await;
         registries::look_up(pinned, login, REQUEST_TIMEOUT).await.is_ok()
@@ -195,8 +222,13 @@ impl ImageCollector {
     /// from that repository, and requests that task's credentials from the leader.
     async fn service_login(&self, reference: &str) -> Option<Login> {
         let tasks = self.runtime.list().await;
-        for task in tasks.iter().filter(|task| repository(&task.launch.image) == repository(reference)) {
-            let request = ImageLoginRequest { task_id: task.launch.id.to_string() };
+        for task in tasks
+            .iter()
+            .filter(|task| repository(&task.launch.image) == repository(reference))
+        {
+            let request = ImageLoginRequest {
+                task_id: task.launch.id.to_string(),
+            };
             if let Ok(response) = call(self.leader().ok()?.login(request)).await
                 && let Some(login) = Login::from_stored(&response.login)
             {
@@ -215,12 +247,18 @@ async fn call<T>(request: impl Future<Output = Result<Response<T>, Status>>) -> 
 
 /// Returns every name by which a service can refer to an image.
 fn references<'a>(image: &'a Summary, record: &'a FetchRecord) -> impl Iterator<Item = String> {
-    let names = image.references.iter().chain(&image.digests).chain([&record.reference]);
+    let names = image
+        .references
+        .iter()
+        .chain(&image.digests)
+        .chain([&record.reference]);
     names.cloned().chain([image.id.to_string()])
 }
 
 /// Returns a reference without its tag and digest.
 fn repository(reference: &str) -> &str {
     let name = reference.split('@').next().unwrap_or(reference);
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+    name.rsplit_once(':')
+        .filter(|(_, tag)| !tag.contains('/'))
+        .map_or(name, |(repository, _)| repository)
 }

@@ -4,16 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_core::encryption::is_assigned_number;
-use mesh_core::engine_info::EngineInfo;
-use mesh_core::object::{NodeDescription, VolumeReport};
-use mesh_core::spec::{GenericAmount, ResourceAmount};
-use mesh_core::version::VersionRange;
+use mesh_model::encryption::is_assigned_number;
+use mesh_model::engine_info::EngineInfo;
+use mesh_model::object::{NodeDescription, VolumeReport};
+use mesh_model::spec::{GenericAmount, ResourceAmount};
+use mesh_model::version::VersionRange;
 use nix::ifaddrs::getifaddrs;
 use nix::unistd::{SysconfVar, gethostname, sysconf};
+use parking_lot::Mutex;
+use procfs::{Current, Meminfo};
 use tokio::sync::{Notify, watch};
 
 pub mod listening;
@@ -31,12 +33,15 @@ pub struct Describer {
 impl Describer {
     /// Describes a node for which the operator has configured the `generic` resources, such as GPUs.
     pub fn new(generic: BTreeMap<String, GenericAmount>) -> Self {
-        Self { generic, ..Self::default() }
+        Self {
+            generic,
+            ..Self::default()
+        }
     }
 
     /// Changes the facts that this node reports about itself.
     pub fn update(&self, change: impl FnOnce(&mut EngineInfo)) {
-        change(&mut self.engine.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.engine.lock());
     }
 
     /// Makes the node list its volumes again and report them to the managers.
@@ -58,7 +63,7 @@ impl Describer {
 
     /// Returns the facts that this node reports about itself.
     pub fn engine(&self) -> EngineInfo {
-        let mut engine = self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut engine = self.engine.lock().clone();
         engine.sanitize();
         engine
     }
@@ -66,14 +71,21 @@ impl Describer {
     /// Returns the current description of this node. Blocks while reading `/proc`.
     pub fn describe(&self) -> NodeDescription {
         // `Self::engine` truncates the lists of addresses.
-        let EngineInfo { published_on, ipv6_addresses, .. } =
-            self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let (ipv4, ipv6) = (addresses(&published_on).into_iter(), ipv6_addresses.into_iter());
+        let EngineInfo {
+            published_on,
+            ipv6_addresses,
+            ..
+        } = self.engine.lock().clone();
+        let ipv4 = addresses(&published_on).into_iter().map(IpAddr::V4);
+        let ipv6 = ipv6_addresses.into_iter().map(IpAddr::V6);
         NodeDescription {
             hostname: hostname(),
             os: std::env::consts::OS.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
-            resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
+            resources: ResourceAmount {
+                nano_cpus: nano_cpus(),
+                memory_bytes: memory_bytes(),
+            },
             generic: self.generic.clone(),
             versions: VersionRange::SUPPORTED,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -81,7 +93,7 @@ impl Describer {
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
-            addresses: ipv4.map(IpAddr::V4).chain(ipv6.map(IpAddr::V6)).collect(),
+            addresses: ipv4.chain(ipv6).collect(),
         }
     }
 }
@@ -92,16 +104,25 @@ fn read(path: &str) -> String {
 
 /// Returns the machine's host name, or an empty string if it cannot be read.
 pub fn hostname() -> String {
-    gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+    gethostname()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default()
 }
 
 /// Returns the IPv4 addresses at which other machines may reach this node, in ascending order. `published_on` adds the
 /// addresses that the node has only as routes.
 fn addresses(published_on: &[IpAddr]) -> Vec<Ipv4Addr> {
     let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
-    let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
+    let ipv4 = all
+        .into_iter()
+        .flatten()
+        .filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
     let found: BTreeSet<_> = ipv4
-        .chain(published_on.iter().filter_map(|it| if let IpAddr::V4(it) = it { Some(*it) } else { None }))
+        .chain(
+            published_on
+                .iter()
+                .filter_map(|it| if let IpAddr::V4(it) = it { Some(*it) } else { None }),
+        )
         .filter(|it| !it.is_loopback() && !it.is_link_local() && !is_assigned_number((*it).into()))
         .collect();
     found.into_iter().collect()
@@ -113,13 +134,11 @@ fn nano_cpus() -> u64 {
 }
 
 fn memory_bytes() -> u64 {
-    let meminfo = read("/proc/meminfo");
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kibibytes = total.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    kibibytes.unwrap_or(0) * 1024
+    Meminfo::current().map_or(0, |memory| memory.mem_total)
 }
 
-/// Parses the destination networks in `/proc/net/route`, excluding the default route and loopback.
+/// Parses the destination networks in `/proc/net/route`, excluding the default route and loopback. Skips a
+/// malformed row, for which `procfs` would reject the whole table.
 fn routes(table: &str) -> Vec<IpNet> {
     let found: BTreeSet<IpNet> = table.lines().skip(1).filter_map(route).collect();
     found.into_iter().collect()
@@ -130,8 +149,11 @@ fn route(line: &str) -> Option<IpNet> {
     let (interface, destination, mask) = (columns.first()?, columns.get(1)?, columns.get(7)?);
     // `/proc/net/route` prints the four bytes of an address as one native-endian hexadecimal integer. Converting the
     // integer back to native-endian bytes yields the address in network byte order.
-    let address =
-        |text: &str| u32::from_str_radix(text, 16).ok().map(|address| Ipv4Addr::from(address.to_ne_bytes()));
+    let address = |text: &str| {
+        u32::from_str_radix(text, 16)
+            .ok()
+            .map(|address| Ipv4Addr::from(address.to_ne_bytes()))
+    };
     let network = Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?;
     (network.prefix_len() > 0 && *interface != "lo").then_some(IpNet::V4(network))
 }

@@ -17,6 +17,7 @@ use mesh_runtime::Runtime;
 use mesh_runtime::images::Images;
 use mesh_runtime::task::{ExistingTask, RunState, TaskLaunch, default_pids_limit};
 use mesh_runtime::volume::{Footprint, Volumes, footprint};
+use procfs::{Current, LoadAverage};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -70,7 +71,11 @@ impl PressureMonitor {
             sleep(REPORT_INTERVAL).await;
         };
         // Measuring a large volume can take minutes, and must not delay an eviction.
-        tokio::join!(self.keep_evicting(&directory), self.keep_reporting(&directory), self.watch_processes());
+        tokio::join!(
+            self.keep_evicting(&directory),
+            self.keep_reporting(&directory),
+            self.watch_processes()
+        );
     }
 
     async fn keep_evicting(&self, directory: &Path) {
@@ -86,7 +91,12 @@ impl PressureMonitor {
                 continue;
             }
             let mut layers = self.layers(directory).await;
-            let sizes = || layers.iter().map(|(task, layer)| (task.launch.id, *layer)).collect();
+            let sizes = || {
+                layers
+                    .iter()
+                    .map(|(task, layer)| (task.launch.id, *layer))
+                    .collect()
+            };
             let (then, sizes) = first.get_or_insert_with(|| (disk, sizes()));
             layers.retain(|(task, layer)| {
                 let before = sizes.get(&task.launch.id).copied().unwrap_or_default();
@@ -94,7 +104,9 @@ impl PressureMonitor {
             });
             measured = Some((Instant::now(), disk));
             // Read the free space again, because it may have been freed during the measurement.
-            let Some(disk) = nearly_full(directory).await else { continue };
+            let Some(disk) = nearly_full(directory).await else {
+                continue;
+            };
             if let Some((task, layer)) = disk.over_share(layers) {
                 let path = self.runtime.writable_layer(&task.launch.id).await;
                 self.evict(&task.launch, layer).await;
@@ -113,10 +125,18 @@ impl PressureMonitor {
             bytes / 1_000_000
         );
         // Ignore a send error, which means that the agent has stopped.
-        let _ = self.events.send(Event::Evicted { task: launch.id, error });
+        let _ = self.events.send(Event::Evicted {
+            task: launch.id,
+            error,
+        });
         match self.runtime.signal(&launch.id, nix::libc::SIGKILL).await {
             Ok(()) => {
-                tracing::warn!(task = launch.name, bytes, inodes, "evicted a task that was filling the disk");
+                tracing::warn!(
+                    task = launch.name,
+                    bytes,
+                    inodes,
+                    "evicted a task that was filling the disk"
+                );
                 WRITABLE_LAYER.reached(owner(launch));
             }
             Err(error) => {
@@ -132,7 +152,7 @@ impl PressureMonitor {
             sleep(REPORT_INTERVAL).await;
             let Some(disk) = nearly_full(directory).await else {
                 if measured.take().is_some() {
-                    DISK.set_owners([]);
+                    DISK.set_owners(None::<String>);
                 }
                 continue;
             };
@@ -141,8 +161,12 @@ impl PressureMonitor {
             }
             let volumes = self.volumes.list().await.unwrap_or_default();
             let volumes = volumes.into_iter().filter(|volume| volume.spec.is_plain());
-            let volumes = volumes.map(|volume| (volume.spec.name, volume.mountpoint)).collect();
-            let volume = disk.largest(measure(directory, volumes).await).map(|name| format!("volume {name}"));
+            let volumes = volumes
+                .map(|volume| (volume.spec.name, volume.mountpoint))
+                .collect();
+            let volume = disk
+                .largest(measure(directory, volumes).await)
+                .map(|name| format!("volume {name}"));
             let layer = disk.largest(self.layers(directory).await);
             let layer = layer.map(|task| format!("the writable layer of {}", owner(&task.launch)));
             DISK.set_owners(volume.into_iter().chain(layer));
@@ -161,7 +185,11 @@ impl PressureMonitor {
             };
             for ExistingTask { launch, .. } in self.runtime.list().await {
                 if launch.resources.pids_limit == 0
-                    && self.runtime.usage(&launch.id).await.is_ok_and(|usage| usage.pids.current >= threshold)
+                    && self
+                        .runtime
+                        .usage(&launch.id)
+                        .await
+                        .is_ok_and(|usage| usage.pids.current >= threshold)
                 {
                     PROCESSES.reached(owner(&launch));
                 }
@@ -180,7 +208,15 @@ impl PressureMonitor {
 }
 
 fn owner(launch: &TaskLaunch) -> String {
-    format!("{} {}", if launch.standalone.is_some() { "container" } else { "task" }, launch.name)
+    format!(
+        "{} {}",
+        if launch.standalone.is_some() {
+            "container"
+        } else {
+            "task"
+        },
+        launch.name
+    )
 }
 
 /// Waits until `path` no longer exists.
@@ -192,13 +228,17 @@ async fn deleted(path: PathBuf) {
 
 /// Returns the number of threads on the node.
 fn thread_count() -> Option<u64> {
-    fs::read_to_string("/proc/loadavg").ok()?.split_once('/')?.1.split(' ').next()?.parse().ok()
+    LoadAverage::current().ok().map(|load| load.max.into())
 }
 
 /// Returns the usage of the file system of `directory`, if that file system is nearly full.
 async fn nearly_full(directory: &Path) -> Option<Disk> {
     let directory = directory.to_owned();
-    spawn_blocking(move || Disk::of(&directory)).await.ok()?.ok().filter(Disk::is_nearly_full)
+    spawn_blocking(move || Disk::of(&directory))
+        .await
+        .ok()?
+        .ok()
+        .filter(Disk::is_nearly_full)
 }
 
 /// Measures those `trees` that are on the file system of `directory`.
@@ -206,7 +246,9 @@ async fn measure<T: Send + 'static>(directory: &Path, trees: Vec<(T, PathBuf)>) 
     let directory = directory.to_owned();
     let measure = move || {
         let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-        let local = trees.into_iter().filter(|(_, tree)| device(tree) == device(&directory));
+        let local = trees
+            .into_iter()
+            .filter(|(_, tree)| device(tree) == device(&directory));
         local.map(|(owner, tree)| (owner, footprint(&tree))).collect()
     };
     spawn_blocking(measure).await.unwrap_or_default()

@@ -44,7 +44,9 @@ impl ResolverConfig {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
                 read => read?.servers,
             };
-            config.servers.extend(behind.into_iter().filter(|server| !server.ip().is_loopback()));
+            config
+                .servers
+                .extend(behind.into_iter().filter(|server| !server.ip().is_loopback()));
         }
         Ok(config)
     }
@@ -61,7 +63,9 @@ impl ResolverConfig {
                 Some("nameserver") => {
                     let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
                     let other = address.filter(|address| *address != NODE);
-                    config.servers.extend(other.map(|address| SocketAddr::new(address, DNS_PORT)));
+                    config
+                        .servers
+                        .extend(other.map(|address| SocketAddr::new(address, DNS_PORT)));
                 }
                 Some("search" | "domain") => {
                     let domains = words.map(|word| word.trim_end_matches('.').to_ascii_lowercase());

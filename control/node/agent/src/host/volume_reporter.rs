@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::assignment::NodeRoleSpec;
+use mesh_model::data::INVENTORY_SINCE;
 use mesh_runtime::volume::anonymous::{Histories, Pruner};
-use mesh_runtime::volume::transfer::remove_leftovers;
-use mesh_runtime::volume::{Volumes, report};
+use mesh_runtime::volume::transfer::{remove_leftover_snapshots, remove_leftovers};
+use mesh_runtime::volume::{Volumes, WriteWatch, report};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::handle::{AgentHandle, Event};
@@ -20,6 +22,9 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before a failed listing is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Minimum time between two listings for the sake of writes. A task may keep creating and deleting files.
+const WRITE_PAUSE: Duration = Duration::from_millis(100);
+
 /// Reports the volumes through `describer` until `stop` is cancelled.
 pub async fn run(
     describer: Describer,
@@ -29,7 +34,7 @@ pub async fn run(
 ) {
     let scan = async {
         tokio::join!(
-            keep_reporting(&describer, &*volumes),
+            keep_reporting(&describer, &*volumes, agent.clone()),
             keep_pruning(&agent, &*volumes),
             clean_up(&*volumes)
         );
@@ -38,16 +43,41 @@ pub async fn run(
     describer.volumes.send_replace(None);
 }
 
-async fn keep_reporting(describer: &Describer, volumes: &dyn Volumes) {
+async fn keep_reporting(describer: &Describer, volumes: &dyn Volumes, mut agent: AgentHandle) {
+    let writes = WriteWatch::default();
+    let allows_details = |spec: &Option<NodeRoleSpec>| {
+        spec.as_ref()
+            .is_some_and(|it| it.cluster_version >= INVENTORY_SINCE)
+    };
     loop {
+        let has_details = allows_details(&agent.role_spec.borrow());
+        let users = agent.state.borrow().with_anonymous_volumes.clone();
         // Keep the previous report after a failure. An empty report would mean that the volumes are gone.
-        let listed =
-            report(volumes).await.inspect_err(|error| tracing::debug!(%error, "cannot list the volumes"));
-        let delay = if listed.is_ok() { SCAN_INTERVAL } else { RETRY_DELAY };
-        if let Ok(new) = listed {
-            describer.volumes.send_if_modified(|old| old.replace(new.clone()) != Some(new));
+        let listed = report(volumes, has_details.then(|| writes.clone())).await;
+        let delay = if listed.is_ok() {
+            SCAN_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        match listed {
+            Ok(new) => drop(
+                describer
+                    .volumes
+                    .send_if_modified(|old| old.replace(new.clone()) != Some(new)),
+            ),
+            Err(error) => tracing::debug!(%error, "cannot list the volumes"),
         }
-        let _elapsed = timeout(delay, describer.volumes_changed.notified()).await;
+        let written = async {
+            sleep(WRITE_PAUSE).await;
+            writes.changed().await;
+        };
+        tokio::select! {
+            () = sleep(delay) => {}
+            () = describer.volumes_changed.notified() => {}
+            () = written, if delay == SCAN_INTERVAL => {}
+            true = async { agent.state.wait_for(|it| it.with_anonymous_volumes != users).await.is_ok() } => {}
+            true = async { agent.role_spec.wait_for(|it| allows_details(it) != has_details).await.is_ok() } => {}
+        }
     }
 }
 
@@ -59,10 +89,12 @@ async fn clean_up(volumes: &dyn Volumes) {
             Err(_) => sleep(RETRY_DELAY).await,
         }
     };
+    let mut outcomes = vec![remove_leftover_snapshots(volumes.marks()).await];
     for volume in listed {
-        if let Err(error) = remove_leftovers(volume).await {
-            tracing::warn!(%error, "cannot delete the files of an interrupted backup or restore");
-        }
+        outcomes.push(remove_leftovers(volume).await);
+    }
+    for error in outcomes.into_iter().filter_map(Result::err) {
+        tracing::warn!(%error, "cannot delete the files of an interrupted backup or restore");
     }
 }
 
@@ -70,13 +102,18 @@ async fn keep_pruning(agent: &AgentHandle, volumes: &dyn Volumes) {
     let mut pruner = Pruner::default();
     loop {
         sleep(SCAN_INTERVAL).await;
-        let Some(histories) = volumes.list().await.ok().and_then(Histories::of) else { continue };
+        let Some(histories) = volumes.list().await.ok().and_then(Histories::of) else {
+            continue;
+        };
         // Ask after listing, so that the answer includes the service of every listed volume that still has one.
         let (reply, retention) = oneshot::channel();
         drop(agent.events.send(Event::GetRetention(reply)));
-        let Ok(Some((names, limit))) = retention.await else { continue };
-        let (limit, exists) =
-            (usize::try_from(limit).unwrap_or(usize::MAX), |id| names.services.contains_key(&id));
+        let Ok(Some((names, limit))) = retention.await else {
+            continue;
+        };
+        let (limit, exists) = (usize::try_from(limit).unwrap_or(usize::MAX), |id| {
+            names.services.contains_key(&id)
+        });
         if let Err(error) = pruner.prune(volumes, histories, limit, exists).await {
             tracing::warn!(%error, "cannot remove old anonymous volumes");
         }

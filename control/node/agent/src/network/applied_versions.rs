@@ -45,7 +45,9 @@ impl AppliedVersions {
     /// version that now counts as applied, or `None` if there is no new one.
     pub fn applied(&mut self, generation: u64) -> Option<u64> {
         self.applied = self.applied.max(generation);
-        let done = self.waiting.partition_point(|(waiting, _)| *waiting <= self.applied);
+        let done = self
+            .waiting
+            .partition_point(|(waiting, _)| *waiting <= self.applied);
         self.waiting.drain(..done).next_back().map(|(_, version)| version)
     }
 }
@@ -95,7 +97,11 @@ mod tests {
             assert_eq!(versions.rendered(version), None);
         }
         assert_eq!(versions.waiting.len(), MAX_PENDING);
-        assert_eq!(versions.applied(999), Some(63), "an unapplied version must not be returned");
+        assert_eq!(
+            versions.applied(999),
+            Some(63),
+            "an unapplied version must not be returned"
+        );
         assert_eq!(versions.applied(1000), Some(1000));
     }
 }

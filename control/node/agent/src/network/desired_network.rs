@@ -4,22 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
-use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::object::{EndpointId, Expectation, GATEWAY_NETWORK};
-use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
     Balancing, DesiredState, Endpoint, GuardedPort, Hold, IngressReply, LocalEndpoint, LocalNode, Location,
-    Method, Network, Protocol, Proxied, PublishedPort, VXLAN_OVERHEAD, Vip,
+    Method, Network, Protocol, Proxied, PublishedPort, Replies, VXLAN_OVERHEAD, Vip,
 };
 use mesh_dataplane::interface_names::LOOPBACK;
+use mesh_model::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
+use mesh_model::id::{NetworkId, NodeId, ServiceId};
+use mesh_model::object::{EndpointId, Expectation, GATEWAY_NETWORK};
+use mesh_model::{balancing, port, spec};
 use mesh_policy::{Label, Policy};
 
 use crate::helpers::encryption::desired::{is_protected, is_protected_here, level};
 use crate::helpers::request_proxy::desired::is_proxied;
 use crate::network::facts::{HoldScope, LocalFacts, LocalTask};
 use crate::network::kept_addresses::kept_addresses;
-use crate::network::reachability::{has_dead_tunnel, is_lost, is_usable, prefer};
+use crate::network::reachability::{has_dead_tunnel, is_lost, is_usable, prefer, withdrawal};
 use crate::network::weights::set_weights;
 use crate::network::{egress, gateway_network, holds, target_ports};
 
@@ -34,23 +34,36 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     let others = others(set, facts);
     let peers = others.keys().filter_map(|id| set.peers.get(id));
     // A node can claim the address of a node that is down, which must not cancel that node's proof.
-    let proven: BTreeSet<_> =
-        peers.clone().filter(|peer| !peer.is_unproven).map(|peer| peer.address).collect();
+    let proven: BTreeSet<_> = peers
+        .clone()
+        .filter(|peer| !peer.is_unproven)
+        .map(|peer| peer.address)
+        .collect();
     // The encrypted tunnel has its own probes.
-    let probed = set.endpoints.values().filter(|_| !set.settings.encryption.refuses_plaintext());
+    let probed = set
+        .endpoints
+        .values()
+        .filter(|_| !set.settings.encryption.refuses_plaintext());
     DesiredState {
         // `RequestProxy::prepare` decides this, because a proxy drains after its last port is gone.
         request_proxy: false,
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
-        unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
+        unproven_peers: others
+            .values()
+            .filter(|address| !proven.contains(address))
+            .copied()
+            .collect(),
         guarded: guarded(set, &others, facts.node.id),
         peer_addresses: peers
             .chain(set.peers.get(&facts.node.id))
             .flat_map(|peer| &peer.addresses)
             .copied()
             .collect(),
-        probed: probed.filter_map(|view| others.get(&view.node)).copied().collect(),
+        probed: probed
+            .filter_map(|view| others.get(&view.node))
+            .copied()
+            .collect(),
         networks: networks(set, facts),
         kept_addresses: kept_addresses(set, facts, &backends),
         vips: vips(set, facts, &backends),
@@ -87,8 +100,10 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
             VXLAN_OVERHEAD
         }
     };
-    let mtu =
-        |view: &NetworkView| view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view)));
+    let mtu = |view: &NetworkView| {
+        view.mtu
+            .unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view)))
+    };
     // Users cannot configure the gateway network, so it has the MTU of the ingress network.
     let ingress = set.networks.values().find(|view| view.ingress);
     let network = |id: NetworkId, view: &NetworkView| Network {
@@ -99,15 +114,23 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
         internal: view.internal,
         ingress: view.ingress,
     };
-    let egress = facts.tasks.values().filter_map(|local| egress::network(local, facts.node.path_mtu));
-    set.networks.iter().map(|(id, view)| (view.vni.0, network(*id, view))).chain(egress).collect()
+    let egress = facts
+        .tasks
+        .values()
+        .filter_map(|local| egress::network(local, facts.node.path_mtu));
+    set.networks
+        .iter()
+        .map(|(id, view)| (view.vni.0, network(*id, view)))
+        .chain(egress)
+        .collect()
 }
 
 /// Returns the number of every other node. Skips any node that has the same number as this one. Such a
 /// node is a stale record from before this machine rejoined the cluster with a new node ID.
 fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
     let all = set.peers.iter().map(|(id, peer)| (*id, peer.address));
-    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.number(set)).collect()
+    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.number(set))
+        .collect()
 }
 
 /// Returns the network endpoints of local and remote tasks. A local task is included only while it is attached to its
@@ -117,39 +140,78 @@ fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
 /// does not reply to this node's liveness probes.
 fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint> {
     let others = others(set, facts);
-    let living = set.endpoints.iter().filter(|(_, view)| !(view.node_is_away && is_lost(view, facts)));
+    let living = set
+        .endpoints
+        .iter()
+        .filter(|(_, view)| !(view.node_is_away && is_lost(view, facts)));
     let remote = living.filter_map(|(id, view)| {
         let location = Location::Remote(*others.get(&view.node)?);
         let vni = set.networks.get(&view.network)?.vni.0;
         let service = view.service_name().map(str::to_owned);
         let (version, task) = (view.spec_version, view.task_name.clone());
         let (address, encrypted) = (view.address, is_protected(set, view));
-        Some((id.0, Endpoint { vni, address, location, weight: 1, service, version, task, encrypted }))
+        Some((
+            id.0,
+            Endpoint {
+                vni,
+                address,
+                location,
+                weight: 1,
+                service,
+                version,
+                task,
+                encrypted,
+            },
+        ))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
     let routed = gateway_network::endpoints(set, facts, &others);
-    remote.chain(here).chain(routed).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
+    remote
+        .chain(here)
+        .chain(routed)
+        .chain(facts.tasks.values().filter_map(egress::endpoint))
+        .collect()
 }
 
-/// Returns the endpoints of a local task in interface order. The first is `eth0` and carries the DNS traffic. The
-/// default route uses the ingress network, and otherwise the first network that is not internal.
+/// Returns the endpoints of a local task in interface order. The first is `eth0` and carries the DNS traffic.
+///
+/// A primary endpoint has the default route, and the ingress network is then `ingress0`. Without one, the default route
+/// uses the ingress network, and otherwise the first network that is not internal.
 fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint)> {
     let open = |network: &NetworkId| set.networks.get(network).is_some_and(|view| !view.internal);
-    let gateway = local.endpoints.iter().filter(|it| open(&it.network)).min_by_key(|it| !it.is_late);
-    let first = usize::from(egress::is_needed(&local.endpoints));
-    let made = (first..).zip(&local.endpoints).filter_map(|(index, endpoint)| {
-        let vni = set.networks.get(&endpoint.network)?.vni.0;
+    let primary = local.endpoints.iter().find(|it| it.is_primary);
+    let gateway = primary.or(local
+        .endpoints
+        .iter()
+        .filter(|it| open(&it.network))
+        .min_by_key(|it| !it.is_late));
+    let mut numbers = usize::from(egress::is_needed(&local.endpoints))..;
+    let made = local.endpoints.iter().filter_map(|endpoint| {
+        let network = set.networks.get(&endpoint.network);
+        let only_replies = primary.is_some() && network.is_some_and(|it| it.ingress);
+        let index = if only_replies { None } else { numbers.next() };
+        let vni = network?.vni.0;
         let location = Location::Local(LocalEndpoint {
             netns: local.netns.clone(),
-            ifname: format!("eth{index}"),
+            ifname: index.map_or_else(|| "ingress0".to_owned(), |index| format!("eth{index}")),
             default_route: gateway == Some(endpoint),
-            dns_client: (index == 0).then_some(local.dns_client),
+            replies: only_replies.then_some(Replies {
+                udp_ports: local.udp_ports,
+            }),
+            dns_client: (index == Some(0)).then_some(local.dns_client),
+            may_use_metadata: local.may_use_metadata,
             policy: local.policy.clone(),
             accepts_ipv6: local.accepts_ipv6,
             is_translated: local.is_translated && set.networks.get(&endpoint.network)?.ingress,
         });
         let encrypted = is_protected_here(set, local, endpoint.network);
-        Some((endpoint.id.0, Endpoint { encrypted, ..local.endpoint(vni, endpoint.address, location) }))
+        Some((
+            endpoint.id.0,
+            Endpoint {
+                encrypted,
+                ..local.endpoint(vni, endpoint.address, location)
+            },
+        ))
     });
     made.collect()
 }
@@ -166,7 +228,10 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     let mut serving = BTreeMap::<_, Vec<_>>::new();
     for (id, view) in set.endpoints.iter().filter(|(id, _)| present.contains_key(&id.0)) {
         if is_usable(view, facts) {
-            serving.entry((view.service, view.network)).or_default().push((id.0, view));
+            serving
+                .entry((view.service, view.network))
+                .or_default()
+                .push((id.0, view));
         }
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
@@ -189,8 +254,14 @@ pub(crate) fn keep_best<T>(
 ) {
     prefer(tasks, |it| !is_lost(view(it), facts));
     prefer(tasks, |it| !has_dead_tunnel(view(it), set, facts));
-    prefer(tasks, |it| !set.is_withdrawn(view(it).service, view(it).spec_version));
-    prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
+    prefer(tasks, |it| {
+        !set.is_withdrawn(view(it).service, view(it).spec_version)
+    });
+    prefer(tasks, |it| {
+        view(it).active
+            && withdrawal(view(it), facts).is_none()
+            && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving)
+    });
 }
 
 /// Keeps only the `tasks` in this node's zone, if there are any and the service prefers them.
@@ -227,23 +298,29 @@ fn vips(set: &AssignmentSet, facts: &LocalFacts, backends: &Backends) -> Vec<Vip
     let of_service = |(id, service): (&ServiceId, &ServiceView)| {
         let id = *id;
         let name = service.name.clone();
-        let vips = service.vips.clone().into_iter().filter_map(move |(network, address)| {
-            let vni = set.networks.get(&network)?.vni.0;
-            let backends = backends.get(&(id, network)).cloned().unwrap_or_default();
-            Some(Vip {
-                vni,
-                address,
-                service: name.clone(),
-                backends,
-                balancing: balancing_of(service),
-                proxied: is_proxied(set, service, network).then(|| Proxied {
-                    ports: service.requests.ports.keys().copied().collect(),
-                    policy: service.callers.clone(),
-                }),
-                hold: holds::deadline(set, &facts.holds, id, HoldScope::Cluster)
-                    .map(|until| Hold { until, policy: service.callers.clone() }),
-            })
-        });
+        let vips = service
+            .vips
+            .clone()
+            .into_iter()
+            .filter_map(move |(network, address)| {
+                let vni = set.networks.get(&network)?.vni.0;
+                let backends = backends.get(&(id, network)).cloned().unwrap_or_default();
+                Some(Vip {
+                    vni,
+                    address,
+                    service: name.clone(),
+                    backends,
+                    balancing: balancing_of(service),
+                    proxied: is_proxied(set, service, network).then(|| Proxied {
+                        ports: service.requests.ports.keys().copied().collect(),
+                        policy: service.callers.clone(),
+                    }),
+                    hold: holds::deadline(set, &facts.holds, id, HoldScope::Cluster).map(|until| Hold {
+                        until,
+                        policy: service.callers.clone(),
+                    }),
+                })
+            });
         vips.collect::<Vec<_>>()
     };
     set.services.iter().flat_map(of_service).collect()
@@ -255,7 +332,9 @@ fn published(
     backends: &Backends,
     present: &BTreeMap<u32, Endpoint>,
 ) -> Vec<PublishedPort> {
-    let Some((ingress, _)) = set.networks.iter().find(|(_, view)| view.ingress) else { return Vec::new() };
+    let Some((ingress, _)) = set.networks.iter().find(|(_, view)| view.ingress) else {
+        return Vec::new();
+    };
     let inactive = inactive(set, *ingress, backends, present);
     let ports = set.services.iter().flat_map(|(id, service)| {
         let everywhere = backends.get(&(*id, *ingress)).cloned().unwrap_or_default();
@@ -266,9 +345,16 @@ fn published(
             let view = &set.endpoints[&EndpointId(**id)];
             view.expectation == Expectation::Awaited && is_usable(view, facts)
         };
-        let starting =
-            inactive.iter().filter(is_starting).filter(|_| facts.holds.contains_key(&(*id, HoldScope::Node)));
-        let here: BTreeSet<u32> = everywhere.iter().chain(starting).copied().filter(is_here).collect();
+        let starting = inactive
+            .iter()
+            .filter(is_starting)
+            .filter(|_| facts.holds.contains_key(&(*id, HoldScope::Node)));
+        let here: BTreeSet<u32> = everywhere
+            .iter()
+            .chain(starting)
+            .copied()
+            .filter(is_here)
+            .collect();
         service.published.iter().filter_map(move |port| {
             let (scope, backends) = match port.mode {
                 port::PublishMode::Ingress => (HoldScope::Cluster, &everywhere),
@@ -281,7 +367,7 @@ fn published(
             let hold_until = holds::deadline(set, &facts.holds, *id, scope);
             // Another service may be using a host-mode port that this service has no task for.
             (scope == HoldScope::Cluster || !backends.is_empty() || hold_until.is_some())
-                .then(|| published_port(service, port, backends, inactive, hold_until))
+                .then(|| published_port(set, service, port, backends, inactive, hold_until))
         })
     });
     ports.collect()
@@ -291,23 +377,41 @@ fn published(
 /// its own node from outside through the public address of a NAT (hairpinning, RFC 4787 section 6).
 fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>, own: NodeId) -> Vec<GuardedPort> {
     let mut nodes = BTreeMap::<ServiceId, BTreeSet<NodeId>>::new();
-    for view in set.endpoints.values().filter(|view| view.node == own || others.contains_key(&view.node)) {
+    for view in set
+        .endpoints
+        .values()
+        .filter(|view| view.node == own || others.contains_key(&view.node))
+    {
         nodes.entry(view.service).or_default().insert(view.node);
     }
     let addresses = |service: &ServiceId| {
-        let peers = nodes.get(service).into_iter().flatten().filter_map(|node| set.peers.get(node));
-        peers.flat_map(|peer| peer.addresses.iter().copied().chain([peer.address])).collect()
+        let peers = nodes
+            .get(service)
+            .into_iter()
+            .flatten()
+            .filter_map(|node| set.peers.get(node));
+        peers
+            .flat_map(|peer| peer.addresses.iter().copied().chain([peer.address]))
+            .collect()
     };
     let mut guarded = Vec::new();
     for (id, service) in &set.services {
         let has_allow = |policy: &&Policy| policy.lists.iter().any(|list| list.label == Label::Allow);
-        let Some(policy) = service.clients.as_ref().filter(has_allow) else { continue };
-        guarded.extend(service.published.iter().filter(|port| !port.loopback_only).map(|port| GuardedPort {
-            published: port.published,
-            protocol: protocol_of(*port),
-            addresses: (port.mode == port::PublishMode::Host).then(|| addresses(id)),
-            policy: policy.clone(),
-        }));
+        let Some(policy) = service.clients.as_ref().filter(has_allow) else {
+            continue;
+        };
+        guarded.extend(
+            service
+                .published
+                .iter()
+                .filter(|port| !port.loopback_only)
+                .map(|port| GuardedPort {
+                    published: port.published,
+                    protocol: protocol_of(*port),
+                    addresses: (port.mode == port::PublishMode::Host).then(|| addresses(id)),
+                    policy: policy.clone(),
+                }),
+        );
     }
     guarded
 }
@@ -322,7 +426,9 @@ fn inactive(
 ) -> BTreeMap<ServiceId, BTreeSet<u32>> {
     let mut inactive = BTreeMap::<ServiceId, BTreeSet<u32>>::new();
     for (id, view) in set.endpoints.iter().filter(|(_, view)| view.network == ingress) {
-        let serves = backends.get(&(view.service, ingress)).is_some_and(|backends| backends.contains(&id.0));
+        let serves = backends
+            .get(&(view.service, ingress))
+            .is_some_and(|backends| backends.contains(&id.0));
         if !serves && present.contains_key(&id.0) {
             inactive.entry(view.service).or_default().insert(id.0);
         }
@@ -331,12 +437,17 @@ fn inactive(
 }
 
 fn published_port(
+    set: &AssignmentSet,
     service: &ServiceView,
     port: PublishedView,
     backends: BTreeSet<u32>,
     inactive: BTreeSet<u32>,
     hold_until: Option<u64>,
 ) -> PublishedPort {
+    let nodes = set
+        .peers
+        .values()
+        .flat_map(|peer| peer.addresses.iter().copied().chain([peer.address]));
     PublishedPort {
         published: port.published,
         target: port.target,
@@ -344,7 +455,10 @@ fn published_port(
         service: service.name.clone(),
         backends,
         balancing: balancing_of(service),
-        policy: service.clients.clone(),
+        policy: port
+            .is_closed_database
+            .then(|| Policy::of_databases(nodes))
+            .or_else(|| service.clients.clone()),
         inactive,
         loopback_only: port.loopback_only,
         hold_until,
@@ -367,7 +481,10 @@ fn balancing_of(service: &ServiceView) -> Balancing {
         balancing::Method::LeastConnections if service.canary.is_some() => Method::RoundRobin,
         balancing::Method::LeastConnections => Method::LeastConnections,
     });
-    Balancing { method, affinity: service.balancing.affinity }
+    Balancing {
+        method,
+        affinity: service.balancing.affinity,
+    }
 }
 
 #[cfg(test)]

@@ -2,57 +2,89 @@
 //! observes locally. The `mesh_dns` crate serves the table.
 //!
 //! If names collide, their [`NameKind`] sets the priority: service name, then alias, then task name, then host name. A
-//! service can therefore choose any alias or host name without taking over another service's name.
+//! service can therefore choose any alias or host name without taking over another service's name. Within a
+//! stack, the names of the stack's own services outrank all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
-use mesh_core::id::{NetworkId, ServiceId, TaskId};
-use mesh_core::object::GATEWAY_NETWORK;
-use mesh_core::port::PublishMode;
-use mesh_core::{name, port};
 use mesh_dataplane::validate::DNS_CLIENTS;
 use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, ServicePort, Table, Zone};
 use mesh_dns::top_level::is_top_level_domain;
+use mesh_model::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
+use mesh_model::id::{NetworkId, ServiceId, TaskId};
+use mesh_model::name;
+use mesh_model::object::GATEWAY_NETWORK;
+use mesh_model::port::{self, PublishMode};
 
 use crate::host::resolver_config::DNS_PORT;
 use crate::network::desired_network::{keep_best, prefer_zone};
 use crate::network::facts::{LocalFacts, LocalTask};
-use crate::network::reachability::{is_lost, is_on_down_node, is_usable, prefer};
+use crate::network::reachability::{has_stopped, is_lost, is_on_down_node, is_usable, prefer};
 
 /// Address ranges that are local to the node. One is the link-local range that contains the DNS server's address. The
 /// other contains the source addresses of the tasks' DNS queries.
-const NODE_RANGES: [Ipv4Net; 2] = [Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), DNS_CLIENTS];
+const NODE_RANGES: [Ipv4Net; 2] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16),
+    DNS_CLIENTS,
+];
 
 /// Computes the DNS table for this node's tasks and host processes. `version` becomes the table's version.
 ///
 /// Tasks get no names for the ingress and gateway networks, so services that share only those cannot discover each
 /// other.
 pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table {
-    let networks = set.networks.iter().filter(|(id, view)| !view.ingress && **id != GATEWAY_NETWORK);
+    let networks = set
+        .networks
+        .iter()
+        .filter(|(id, view)| !view.ingress && **id != GATEWAY_NETWORK);
     let tasks = tasks_by_network(set);
     let none = Tasks::new();
     let zone = |(id, view): (&NetworkId, &NetworkView)| {
-        let joined = set.services.iter().filter(|(_, service)| service.aliases.contains_key(id));
+        let joined = set
+            .services
+            .iter()
+            .filter(|(_, service)| service.aliases.contains_key(id));
         let mut services: Vec<_> = joined.map(|(id, service)| (*id, service)).collect();
         services.sort_by_key(|(_, service)| service.created);
-        let zone = ZoneBuilder { set, facts, network: *id, zone: empty_zone(&view.name, facts) };
+        let zone = ZoneBuilder {
+            set,
+            facts,
+            network: *id,
+            zone: empty_zone(&view.name, facts),
+        };
         (view.vni.0, zone.build(&services, tasks.get(id).unwrap_or(&none)))
     };
     // `elsewhere` holds the networks in which this node has no task. Each of them gets an empty DNS zone.
-    let elsewhere = set.names.networks.iter().filter(|(id, _)| !set.networks.contains_key(id));
+    let elsewhere = set
+        .names
+        .networks
+        .iter()
+        .filter(|(id, _)| !set.networks.contains_key(id));
     let elsewhere = elsewhere.map(|(_, network)| (network.vni.0, empty_zone(&network.name, facts)));
     let subnets = set.networks.values().map(|view| view.subnet);
     let subnets = subnets.chain(set.names.networks.values().map(|network| network.subnet));
     let published = published_names(set, facts, &tasks).map(|zone| (NODE_ZONE, zone));
-    let processes = (NODE, Client { zones: vec![NODE_ZONE], ..Client::default() });
+    let processes = (
+        NODE,
+        Client {
+            zones: vec![NODE_ZONE],
+            ..Client::default()
+        },
+    );
     let clients = facts.tasks.iter().map(|(id, local)| client(set, *id, local));
     // Do not use `ingress` as a search domain for upstream queries. meshd itself serves that domain, so the node's
     // resolver would send those queries straight back to meshd.
     let is_own = |domain: &&String| published.iter().any(|(_, zone)| zone.network == **domain);
-    let search = facts.node.resolver.search.iter().filter(|domain| !is_own(domain)).cloned().collect();
+    let search = facts
+        .node
+        .resolver
+        .search
+        .iter()
+        .filter(|domain| !is_own(domain))
+        .cloned()
+        .collect();
     Table {
         version,
         clients: clients.chain([processes]).collect(),
@@ -65,12 +97,23 @@ pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table
 }
 
 fn client(set: &AssignmentSet, task: TaskId, local: &LocalTask) -> (Ipv4Addr, Client) {
-    let views: Vec<&NetworkView> =
-        local.endpoints.iter().filter_map(|endpoint| set.networks.get(&endpoint.network)).collect();
-    let servers = local.dns.nameservers.iter().map(|address| (*address, DNS_PORT).into());
+    let views: Vec<&NetworkView> = local
+        .endpoints
+        .iter()
+        .filter_map(|endpoint| set.networks.get(&endpoint.network))
+        .collect();
+    let servers = local
+        .dns
+        .nameservers
+        .iter()
+        .map(|address| (*address, DNS_PORT).into());
     let client = Client {
         task: task.to_string(),
-        zones: views.iter().filter(|view| !view.ingress).map(|view| view.vni.0).collect(),
+        zones: views
+            .iter()
+            .filter(|view| !view.ingress)
+            .map(|view| view.vni.0)
+            .collect(),
         internal: !local.endpoints.is_empty() && views.iter().all(|view| view.internal),
         searches_first: local.dns.ndots() > 0,
         search: local.dns.search.clone(),
@@ -81,6 +124,7 @@ fn client(set: &AssignmentSet, task: TaskId, local: &LocalTask) -> (Ipv4Addr, Cl
             .find(|policy| policy.list(mesh_policy::Label::Egress).is_some())
             .map_or(0, |policy| policy.id),
         service: local.service.clone().unwrap_or_default(),
+        stack: local.stack.clone(),
     };
     (local.dns_client, client)
 }
@@ -104,12 +148,22 @@ fn published_names(
         tasks.into_iter().flatten().any(|view| view.node == facts.node.id)
     };
     let is_published_here = |(id, service): &(&ServiceId, &ServiceView)| {
-        service.published.iter().any(|port| port.mode == PublishMode::Ingress || has_task_here(id))
+        service
+            .published
+            .iter()
+            .any(|port| port.mode == PublishMode::Ingress || has_task_here(id))
     };
-    let target = NameTarget { kind: NameKind::Service, addresses: vec![facts.node.host_address(set)] };
+    let target = NameTarget::new(NameKind::Service, vec![facts.node.host_address(set)]);
     let published = set.services.iter().filter(is_published_here);
-    let names = published.map(|(_, service)| (service.name.to_ascii_lowercase(), target.clone())).collect();
-    Some(Zone { network: view.name.to_ascii_lowercase(), exclusive: true, names, ..Zone::default() })
+    let names = published
+        .map(|(_, service)| (service.name.to_ascii_lowercase(), target.clone()))
+        .collect();
+    Some(Zone {
+        network: view.name.to_ascii_lowercase(),
+        exclusive: true,
+        names,
+        ..Zone::default()
+    })
 }
 
 /// Returns an empty DNS zone for a network.
@@ -119,9 +173,18 @@ fn published_names(
 /// A client's own search domains have the same effect, but only on that client's queries.
 fn empty_zone(network: &str, facts: &LocalFacts) -> Zone {
     let network = network.to_ascii_lowercase();
-    let mut searched = facts.node.resolver.search.iter().map(|domain| domain.trim_end_matches('.'));
+    let mut searched = facts
+        .node
+        .resolver
+        .search
+        .iter()
+        .map(|domain| domain.trim_end_matches('.'));
     let is_searched = searched.any(|domain| domain.rsplit('.').next() == Some(&network));
-    Zone { exclusive: !is_top_level_domain(&network) && !is_searched, network, ..Zone::default() }
+    Zone {
+        exclusive: !is_top_level_domain(&network) && !is_searched,
+        network,
+        ..Zone::default()
+    }
 }
 
 /// The endpoints of a network, by service. A removed service may still have endpoints.
@@ -130,9 +193,21 @@ type Tasks<'a> = BTreeMap<ServiceId, Vec<&'a EndpointView>>;
 fn tasks_by_network(set: &AssignmentSet) -> BTreeMap<NetworkId, Tasks<'_>> {
     let mut networks = BTreeMap::<_, Tasks<'_>>::new();
     for view in set.endpoints.values() {
-        networks.entry(view.network).or_default().entry(view.service).or_default().push(view);
+        networks
+            .entry(view.network)
+            .or_default()
+            .entry(view.service)
+            .or_default()
+            .push(view);
     }
     networks
+}
+
+/// Adds `addresses` to `target`, unless it is a name of another kind.
+fn extend(target: &mut NameTarget, kind: NameKind, addresses: &[IpAddr]) {
+    if target.kind == kind {
+        target.addresses.extend(addresses);
+    }
 }
 
 struct ZoneBuilder<'a> {
@@ -150,10 +225,14 @@ impl ZoneBuilder<'_> {
         for (id, service) in services {
             self.add_service(service, NameKind::Service, &service.name, of_service(id));
         }
-        let (containers, deployed): (Vec<_>, Vec<_>) =
-            services.iter().copied().partition(|(_, service)| name::is_sandbox(&service.name));
+        let (containers, deployed): (Vec<_>, Vec<_>) = services
+            .iter()
+            .copied()
+            .partition(|(_, service)| name::is_sandbox(&service.name));
         for (id, service) in &deployed {
-            let aliases = service.aliases[&self.network].iter().map(|alias| alias.to_ascii_lowercase());
+            let aliases = service.aliases[&self.network]
+                .iter()
+                .map(|alias| alias.to_ascii_lowercase());
             for alias in aliases.collect::<BTreeSet<_>>() {
                 self.add_service(service, NameKind::Alias, &alias, of_service(id));
             }
@@ -166,15 +245,23 @@ impl ZoneBuilder<'_> {
             let listed = BTreeSet::from_iter(addresses(&self.listed(service, of_service(id))));
             for view in of_service(id) {
                 let hostname = view.hostname.as_ref().map(|text| text.to_ascii_lowercase());
-                let Some(hostname) = hostname.filter(|text| !name::is_reserved(text)) else { continue };
-                if taken.entry(hostname.clone()).or_insert(id) == &id {
-                    let address = listed.get(&view.address).copied();
+                let Some(hostname) = hostname.filter(|text| !name::is_reserved(text)) else {
+                    continue;
+                };
+                let address = listed.get(&view.address).copied();
+                if taken.entry(("", hostname.clone())).or_insert(id) == &id {
                     self.add(&hostname, NameKind::Hostname, address.as_slice());
+                }
+                if taken.entry((&service.stack, hostname.clone())).or_insert(id) == &id {
+                    self.add_in_stack(&service.stack, &hostname, NameKind::Hostname, address.as_slice());
                 }
             }
         }
         self.add_containers(&containers, tasks);
-        for (id, service) in services.iter().filter(|(_, service)| !service.published.is_empty()) {
+        for (id, service) in services
+            .iter()
+            .filter(|(_, service)| !service.published.is_empty())
+        {
             self.add_ports(service, of_service(id));
         }
         self.zone
@@ -197,7 +284,7 @@ impl ZoneBuilder<'_> {
             }
         }
         for (name, addresses) in names.into_iter().filter(|(name, _)| !name.contains('.')) {
-            let target = NameTarget { kind: NameKind::Hostname, addresses: addresses.into_iter().collect() };
+            let target = NameTarget::new(NameKind::Hostname, addresses.into_iter().collect());
             self.zone.names.entry(name).or_insert(target);
         }
     }
@@ -205,27 +292,55 @@ impl ZoneBuilder<'_> {
     /// Adds `addresses` to the DNS name `name`. Does nothing if the name already exists with a different `NameKind`,
     /// for example as a service name instead of an alias.
     fn add(&mut self, name: &str, kind: NameKind, addresses: &[IpAddr]) {
-        let target = NameTarget { kind, addresses: Vec::new() };
-        let target = self.zone.names.entry(name.to_ascii_lowercase()).or_insert(target);
-        if target.kind == kind {
-            target.addresses.extend(addresses);
+        let target = self.zone.names.entry(name.to_ascii_lowercase());
+        extend(
+            target.or_insert_with(|| NameTarget::new(kind, Vec::new())),
+            kind,
+            addresses,
+        );
+    }
+
+    /// Adds `addresses` to the meaning that the existing name `name` has in `stack`, unless that is empty.
+    fn add_in_stack(&mut self, stack: &str, name: &str, kind: NameKind, addresses: &[IpAddr]) {
+        if let Some(target) = self
+            .zone
+            .names
+            .get_mut(&name.to_ascii_lowercase())
+            .filter(|_| !stack.is_empty())
+        {
+            let own = target.stacks.entry(stack.to_owned());
+            extend(
+                own.or_insert_with(|| NameTarget::new(kind, Vec::new())),
+                kind,
+                addresses,
+            );
         }
+    }
+
+    /// Adds a name both for everyone and for `stack`.
+    fn add_for_stack(&mut self, stack: &str, name: &str, kind: NameKind, addresses: &[IpAddr]) {
+        self.add(name, kind, addresses);
+        self.add_in_stack(stack, name, kind, addresses);
     }
 
     /// Adds `NAME` and `tasks.NAME` for a service name or alias. `tasks.NAME` covers all zones of nodes, because tasks
     /// discover their peers with it.
     fn add_service(&mut self, service: &ServiceView, kind: NameKind, name: &str, tasks: &[&EndpointView]) {
         let mut tasks = self.listed(service, tasks);
-        self.add(&format!("tasks.{name}"), kind, &addresses(&tasks));
+        self.add_for_stack(&service.stack, &format!("tasks.{name}"), kind, &addresses(&tasks));
         if let Some(vip) = service.vips.get(&self.network) {
-            self.add(name, kind, &[*vip]);
+            self.add_for_stack(&service.stack, name, kind, &[*vip]);
         } else {
             if !service.publish_not_ready {
                 prefer_zone(&mut tasks, |view| view, service, self.set, self.facts);
             }
-            self.add(name, kind, &addresses(&tasks));
+            self.add_for_stack(&service.stack, name, kind, &addresses(&tasks));
         }
-        if let Some(vip) = service.vips.get(&self.network).filter(|_| kind == NameKind::Service) {
+        if let Some(vip) = service
+            .vips
+            .get(&self.network)
+            .filter(|_| kind == NameKind::Service)
+        {
             self.add_pointer(*vip, name);
         }
     }
@@ -251,14 +366,15 @@ impl ZoneBuilder<'_> {
         let ports: Vec<ServicePort> = service.published.iter().copied().map(service_port).collect();
         let vip = service.vips.get(&self.network).copied();
         let addresses = vip.into_iter().chain(tasks.iter().map(|view| view.address));
-        self.zone.ports.extend(addresses.map(|address| (address, ports.clone())));
+        self.zone
+            .ports
+            .extend(addresses.map(|address| (address, ports.clone())));
     }
 
     /// Returns the endpoints for a DNS name that resolves to several tasks, such as `tasks.SERVICE`. It lists the load
     /// balancers' backends, unless the service sets `publish_not_ready`.
     ///
-    /// Tasks on nodes that fail this node's liveness probes
-    /// are listed only if no other task qualifies.
+    /// Tasks on nodes that fail this node's liveness probes are listed only if no other task qualifies.
     fn listed<'t>(&self, service: &ServiceView, tasks: &[&'t EndpointView]) -> Vec<&'t EndpointView> {
         let is_listed = |view: &&EndpointView| {
             is_usable(view, self.facts)
@@ -266,7 +382,9 @@ impl ZoneBuilder<'_> {
         };
         let mut listed: Vec<&EndpointView> = tasks.iter().copied().filter(is_listed).collect();
         if service.publish_not_ready {
-            prefer(&mut listed, |view| !is_lost(view, self.facts));
+            prefer(&mut listed, |view| {
+                !is_lost(view, self.facts) && !has_stopped(view, self.facts)
+            });
         } else {
             keep_best(&mut listed, |view| view, self.set, self.facts);
         }
@@ -280,7 +398,11 @@ fn addresses(tasks: &[&EndpointView]) -> Vec<IpAddr> {
 
 fn service_port(port: PublishedView) -> ServicePort {
     let udp = port.protocol == port::Protocol::Udp;
-    ServicePort { published: port.published.get(), target: port.target.get(), udp }
+    ServicePort {
+        published: port.published.get(),
+        target: port.target.get(),
+        udp,
+    }
 }
 
 #[cfg(test)]

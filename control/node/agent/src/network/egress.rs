@@ -4,8 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
-use mesh_core::object::TaskEndpoint;
 use mesh_dataplane::desired::{Endpoint, LOCAL_VNIS, LocalEndpoint, Location, Network, Vni};
+use mesh_model::object::TaskEndpoint;
 
 use crate::network::facts::LocalTask;
 
@@ -27,8 +27,14 @@ pub fn is_needed(endpoints: &[TaskEndpoint]) -> bool {
 /// networks. The private network uses the full `path_mtu` as its MTU, because its traffic is not tunnelled.
 pub fn network(task: &LocalTask, path_mtu: u16) -> Option<(Vni, Network)> {
     let (subnet, gateway) = (IpNet::V4(SUBNET), GATEWAY);
-    let network =
-        Network { name: String::new(), subnet, gateway, mtu: path_mtu, internal: false, ingress: false };
+    let network = Network {
+        name: String::new(),
+        subnet,
+        gateway,
+        mtu: path_mtu,
+        internal: false,
+        ingress: false,
+    };
     is_needed(&task.endpoints).then_some((vni(task.dns_client), network))
 }
 
@@ -39,6 +45,8 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         netns: task.netns.clone(),
         ifname: "eth0".to_owned(),
         default_route: task.endpoints.is_empty(),
+        replies: None,
+        may_use_metadata: task.may_use_metadata,
         dns_client: Some(task.dns_client),
         policy: task.policy.clone(),
         accepts_ipv6: task.accepts_ipv6,
@@ -68,8 +76,14 @@ mod tests {
 
     #[test]
     fn tasks_without_networks_get_isolated_egress_networks() {
-        let first = LocalTask { endpoints: Vec::new(), ..samples::local() };
-        let second = LocalTask { dns_client: Ipv4Addr::new(198, 19, 1, 2), ..first.clone() };
+        let first = LocalTask {
+            endpoints: Vec::new(),
+            ..samples::local()
+        };
+        let second = LocalTask {
+            dns_client: Ipv4Addr::new(198, 19, 1, 2),
+            ..first.clone()
+        };
         let places = [&first, &second].map(|task| (network(task, 1500).unwrap(), endpoint(task).unwrap()));
         for ((vni, network), (_, endpoint)) in &places {
             assert_eq!((*vni, network.mtu, network.internal), (endpoint.vni, 1500, false));

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use mesh_core::assignment::AssignmentSet;
-use mesh_core::encryption::is_assigned_number;
-use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::object::TaskEndpoint;
-use mesh_core::spec::DnsConfig;
-use mesh_dataplane::Reachability;
 use mesh_dataplane::desired::{Endpoint, Location, Vni};
+use mesh_dataplane::{Reachability, Withdrawal, Withdrawals};
+use mesh_model::assignment::AssignmentSet;
+use mesh_model::encryption::is_assigned_number;
+use mesh_model::id::{NodeId, ServiceId, TaskId};
+use mesh_model::object::TaskEndpoint;
+use mesh_model::spec::DnsConfig;
 use mesh_policy::Policy;
 use minicbor::{Decode, Encode};
 
@@ -38,7 +38,10 @@ pub struct NodeFacts {
 impl NodeFacts {
     /// Returns the number that the managers have assigned to this node, if its address cannot identify it.
     pub(crate) fn assigned_number(&self, set: &AssignmentSet) -> Option<IpAddr> {
-        set.peers.get(&self.id).map(|own| own.address).filter(|number| is_assigned_number(*number))
+        set.peers
+            .get(&self.id)
+            .map(|own| own.address)
+            .filter(|number| is_assigned_number(*number))
     }
 
     /// Returns the value by which other nodes identify this node.
@@ -48,13 +51,20 @@ impl NodeFacts {
 
     /// Returns the address at which this node's tasks, which have only IPv4, reach the node.
     pub(crate) fn host_address(&self, set: &AssignmentSet) -> IpAddr {
-        if self.data_path_addr.is_ipv4() { self.data_path_addr } else { self.number(set) }
+        if self.data_path_addr.is_ipv4() {
+            self.data_path_addr
+        } else {
+            self.number(set)
+        }
     }
 }
 
 /// A task that is attached to this node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent properties of the task")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the flags are independent properties of the task"
+)]
 pub struct LocalTask {
     /// Path of the task's network namespace.
     pub netns: PathBuf,
@@ -86,13 +96,28 @@ pub struct LocalTask {
     pub accepts_ipv6: bool,
     /// Whether the task receives the packets of IPv6 clients as IPv4.
     pub is_translated: bool,
+    /// The name of the task's stack, or empty.
+    pub stack: String,
+    /// The lowest and the highest of the task's UDP ports that are published.
+    pub udp_ports: Option<(u16, u16)>,
+    /// See [`CLOUD_METADATA`](mesh_model::label::CLOUD_METADATA).
+    pub may_use_metadata: bool,
 }
 
 impl LocalTask {
     /// Returns the dataplane's description of one of the task's endpoints.
     pub(crate) fn endpoint(&self, vni: Vni, address: IpAddr, location: Location) -> Endpoint {
         let (service, version, task) = (self.service.clone(), self.spec_version, self.name.clone());
-        Endpoint { vni, address, location, weight: 1, service, version, task, encrypted: false }
+        Endpoint {
+            vni,
+            address,
+            location,
+            weight: 1,
+            service,
+            version,
+            task,
+            encrypted: false,
+        }
     }
 }
 
@@ -115,7 +140,14 @@ pub struct LocalFacts {
     /// The tunnels that do not work.
     pub dead_tunnels: BTreeSet<Tunnel>,
     pub holds: Holds,
+    /// The tasks that other nodes have withdrawn.
+    pub withdrawn: WithdrawnTasks,
+    /// The endpoints that this node withdraws.
+    pub own_withdrawals: Withdrawals,
 }
+
+/// The reason for which each task was withdrawn by its node.
+pub type WithdrawnTasks = BTreeMap<(ServiceId, TaskId), Withdrawal>;
 
 /// The start of each hold, in `CLOCK_MONOTONIC` nanoseconds. An expired hold stays, so that it does not begin again.
 pub type Holds = BTreeMap<(ServiceId, HoldScope), u64>;
@@ -143,7 +175,9 @@ const CLIENT_COUNT: u32 = 1 << 17;
 pub fn next_dns_client(used: &BTreeSet<Ipv4Addr>, last: Option<Ipv4Addr>) -> Option<Ipv4Addr> {
     let first = 256;
     let count = CLIENT_COUNT - first - 1;
-    let begin = last.map_or(0, |last| u32::from(last).wrapping_sub(CLIENTS + first).wrapping_add(1) % count);
+    let begin = last.map_or(0, |last| {
+        u32::from(last).wrapping_sub(CLIENTS + first).wrapping_add(1) % count
+    });
     (0..count)
         .map(|offset| Ipv4Addr::from(CLIENTS + first + (begin + offset) % count))
         .find(|address| !used.contains(address))

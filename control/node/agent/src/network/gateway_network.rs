@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use mesh_core::assignment::AssignmentSet;
-use mesh_core::id::NodeId;
-use mesh_core::object::GATEWAY_NETWORK;
 use mesh_dataplane::desired::{Endpoint, LocalEndpoint, Location, gateway_endpoint};
+use mesh_model::assignment::AssignmentSet;
+use mesh_model::id::NodeId;
+use mesh_model::object::GATEWAY_NETWORK;
 use mesh_policy::{GATEWAY, Policy};
 
 use crate::helpers::encryption::desired::is_protected_here;
@@ -25,7 +25,9 @@ pub(crate) fn endpoints(
     facts: &LocalFacts,
     others: &BTreeMap<NodeId, IpAddr>,
 ) -> Vec<(u32, Endpoint)> {
-    let Some(network) = set.networks.get(&GATEWAY_NETWORK) else { return Vec::new() };
+    let Some(network) = set.networks.get(&GATEWAY_NETWORK) else {
+        return Vec::new();
+    };
     let (vni, here) = (network.vni.0, facts.node.id);
     let gateways = network.gateways.iter().filter_map(|(node, &address)| {
         let location = if *node == here {
@@ -34,14 +36,28 @@ pub(crate) fn endpoints(
             Location::Remote(*others.get(node)?)
         };
         let (service, task) = (Some(GATEWAY.to_owned()), GATEWAY.to_owned());
-        let endpoint =
-            Endpoint { vni, address, location, weight: 1, service, version: 0, task, encrypted: false };
+        let endpoint = Endpoint {
+            vni,
+            address,
+            location,
+            weight: 1,
+            service,
+            version: 0,
+            task,
+            encrypted: false,
+        };
         Some((gateway_endpoint(address), endpoint))
     });
     let tasks = facts.tasks.values().filter_map(|task| {
         let (endpoint, policy) = task.routed.as_ref()?;
         let made = task.endpoint(vni, endpoint.address, local(task.netns.clone(), policy.clone()));
-        Some((endpoint.id.0, Endpoint { encrypted: is_protected_here(set, task, GATEWAY_NETWORK), ..made }))
+        Some((
+            endpoint.id.0,
+            Endpoint {
+                encrypted: is_protected_here(set, task, GATEWAY_NETWORK),
+                ..made
+            },
+        ))
     });
     gateways.chain(tasks).collect()
 }
@@ -52,6 +68,8 @@ fn local(netns: PathBuf, policy: Policy) -> Location {
         netns,
         ifname,
         default_route: false,
+        replies: None,
+        may_use_metadata: false,
         dns_client: None,
         policy,
         accepts_ipv6: false,

@@ -2,10 +2,10 @@
 //!
 //! The eBPF programs and the proxies receive a deadline, so a hold also ends while meshd is stopped.
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, PublishedView};
-use mesh_core::id::ServiceId;
-use mesh_core::object::Expectation;
-use mesh_core::port::PublishMode;
+use mesh_model::assignment::{AssignmentSet, EndpointView, PublishedView};
+use mesh_model::id::ServiceId;
+use mesh_model::object::Expectation;
+use mesh_model::port::PublishMode;
 
 use crate::network::facts::{HoldScope, Holds, LocalFacts};
 use crate::network::reachability::{is_on_down_node, is_usable};
@@ -18,16 +18,31 @@ pub(super) fn update(
     views: &[&EndpointView],
     now: u64,
 ) {
-    let published = set.services.get(&service).into_iter().flat_map(|it| &it.published);
+    let published = set
+        .services
+        .get(&service)
+        .into_iter()
+        .flat_map(|it| &it.published);
     let host_ports: Vec<_> = published.filter(|port| port.mode == PublishMode::Host).collect();
-    let local: Vec<_> = views.iter().copied().filter(|view| occupies(set, view, &host_ports)).collect();
+    let local: Vec<_> = views
+        .iter()
+        .copied()
+        .filter(|view| occupies(set, view, &host_ports))
+        .collect();
     for (scope, views) in [(HoldScope::Cluster, views), (HoldScope::Node, &local)] {
-        let is_ready = views.iter().any(|it| it.expectation != Expectation::Awaited && is_usable(it, facts));
-        let is_expected =
-            views.iter().any(|it| it.expectation != Expectation::None && !is_on_down_node(it, facts));
+        let is_ready = views
+            .iter()
+            .any(|it| it.expectation != Expectation::Awaited && is_usable(it, facts));
+        let is_expected = views
+            .iter()
+            .any(|it| it.expectation != Expectation::None && !is_on_down_node(it, facts));
         if is_expected && !is_ready {
             // A start that was saved before a reboot can be in the future.
-            facts.holds.entry((service, scope)).and_modify(|since| *since = now.min(*since)).or_insert(now);
+            facts
+                .holds
+                .entry((service, scope))
+                .and_modify(|since| *since = now.min(*since))
+                .or_insert(now);
         } else {
             facts.holds.remove(&(service, scope));
         }
@@ -39,7 +54,9 @@ fn occupies(set: &AssignmentSet, view: &EndpointView, ports: &[&PublishedView]) 
     !ports.is_empty()
         && set.tasks.get(&view.task).is_some_and(|task| {
             let own = || task.host_ports.iter().map(|it| (it.published, it.protocol));
-            ports.iter().all(|port| own().any(|it| it == (port.published, port.protocol)))
+            ports
+                .iter()
+                .all(|port| own().any(|it| it == (port.published, port.protocol)))
         })
 }
 

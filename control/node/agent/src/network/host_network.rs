@@ -4,14 +4,18 @@
 
 use std::{fs, io};
 
-use mesh_core::spec::DnsConfig;
+use mesh_model::spec::DnsConfig;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::task::TaskLaunch;
 
 /// Returns the resolv.conf(5) lines for a task's DNS settings. For a task on the host network, these lines replace the
 /// node's lines that have the same keyword.
 pub fn resolv_conf(dns: &DnsConfig) -> Vec<String> {
-    let mut lines: Vec<_> = dns.nameservers.iter().map(|server| format!("nameserver {server}")).collect();
+    let mut lines: Vec<_> = dns
+        .nameservers
+        .iter()
+        .map(|server| format!("nameserver {server}"))
+        .collect();
     for (keyword, values) in [("search", &dns.search), ("options", &dns.options)] {
         lines.extend((!values.is_empty()).then(|| format!("{keyword} {}", values.join(" "))));
     }
@@ -24,7 +28,11 @@ pub fn resolv_conf(dns: &DnsConfig) -> Vec<String> {
 /// Fails if one of the files exists but cannot be read.
 pub async fn add_node_files(launch: &mut TaskLaunch) -> Result<(), RuntimeError> {
     if launch.options.host_network {
-        merge(launch, &read("/etc/resolv.conf").await?, &read("/etc/hosts").await?);
+        merge(
+            launch,
+            &read("/etc/resolv.conf").await?,
+            &read("/etc/hosts").await?,
+        );
     }
     Ok(())
 }
@@ -34,7 +42,11 @@ async fn read(path: &'static str) -> Result<String, RuntimeError> {
     match read.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(source) => Err(RuntimeError::Io { doing: "read", path: path.into(), source }),
+        Err(source) => Err(RuntimeError::Io {
+            doing: "read",
+            path: path.into(),
+            source,
+        }),
     }
 }
 
@@ -47,14 +59,19 @@ fn merge(launch: &mut TaskLaunch, resolv_conf: &str, hosts: &str) {
 
 /// Returns the lines of a configuration file. Strips comments and skips blank lines.
 fn entries(text: &str) -> impl Iterator<Item = String> {
-    let lines = text.lines().filter_map(|line| line.split('#').next()).map(str::trim);
+    let lines = text
+        .lines()
+        .filter_map(|line| line.split('#').next())
+        .map(str::trim);
     lines.filter(|line| !line.is_empty()).map(str::to_owned)
 }
 
 /// Returns the keyword of a resolv.conf(5) line, such as `nameserver`. Treats `domain` as an older spelling of
 /// `search`.
 fn keyword(line: &str) -> Option<&str> {
-    line.split_whitespace().next().map(|word| if word == "domain" { "search" } else { word })
+    line.split_whitespace()
+        .next()
+        .map(|word| if word == "domain" { "search" } else { word })
 }
 
 #[cfg(test)]
@@ -74,9 +91,19 @@ mod tests {
         container.dns.search = vec!["own.example".to_owned()];
         let node = samples::node();
         let mut launch = launch::launch(&task, &node, &samples::set()).unwrap();
-        merge(&mut launch, "# generated\nnameserver 127.0.0.53\ndomain lan\n", "\n192.0.2.9 nas # disks\n");
-        assert_eq!(launch.resolv_conf, ["search own.example", "nameserver 127.0.0.53"]);
+        merge(
+            &mut launch,
+            "# generated\nnameserver 127.0.0.53\ndomain lan\n",
+            "\n192.0.2.9 nas # disks\n",
+        );
+        assert_eq!(
+            launch.resolv_conf,
+            ["search own.example", "nameserver 127.0.0.53"]
+        );
         assert_eq!(launch.hosts, ["192.0.2.9 nas"]);
-        assert_eq!((launch.hostname, launch.address), (Some(node.hostname), Some(node.data_path_addr)));
+        assert_eq!(
+            (launch.hostname, launch.address),
+            (Some(node.hostname), Some(node.data_path_addr))
+        );
     }
 }

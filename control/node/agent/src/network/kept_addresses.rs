@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView};
-use mesh_core::id::{NetworkId, ServiceId};
 use mesh_dataplane::desired::{EndpointId, KeptAddresses, KeptFor};
+use mesh_model::assignment::{AssignmentSet, EndpointView};
+use mesh_model::id::{NetworkId, ServiceId};
 
 use crate::network::facts::LocalFacts;
-use crate::network::reachability::{is_lost, is_on_down_node};
+use crate::network::reachability::{has_stopped, is_lost, is_on_down_node};
 
 /// Returns whether connections to a task's address should be redirected to the other tasks of its service. That is the
 /// case if the task is stopping, has ended, or is on an unreachable node. Connections to an unhealthy task are not
@@ -22,9 +22,12 @@ fn should_redirect(view: &EndpointView, facts: &LocalFacts) -> bool {
         // Check whether this local task has ended. A task is missing from `facts.tasks` both before it starts and after
         // it ends. Use `view.active` to distinguish the two cases, because the managers mark an endpoint as active only
         // after its task has started.
-        facts.tasks.get(&view.task).map_or(view.active, |task| task.has_ended)
+        facts
+            .tasks
+            .get(&view.task)
+            .map_or(view.active, |task| task.has_ended)
     } else {
-        is_on_down_node(view, facts) || is_lost(view, facts)
+        is_on_down_node(view, facts) || is_lost(view, facts) || has_stopped(view, facts)
     };
     view.leaves || is_gone
 }
@@ -45,17 +48,27 @@ pub(crate) fn kept_addresses(
     facts: &LocalFacts,
     backends: &BTreeMap<(ServiceId, NetworkId), BTreeSet<EndpointId>>,
 ) -> Vec<KeptAddresses> {
-    let kept = task_addresses(set, facts).into_iter().filter_map(|((id, network), addresses)| {
-        let service =
-            set.services.get(&id).filter(|it| it.keeps_addresses && it.aliases.contains_key(&network))?;
-        let vni = set.networks.get(&network).filter(|view| !view.ingress)?.vni.0;
-        let leads_to = match service.vips.get(&network) {
-            Some(vip) => KeptFor::Vip(*vip),
-            None => KeptFor::Backends(backends.get(&(id, network)).cloned().unwrap_or_default()),
-        };
-        let TaskAddresses { given_up, members } = addresses;
-        Some(KeptAddresses { vni, service: service.name.clone(), leads_to, given_up, members })
-    });
+    let kept = task_addresses(set, facts)
+        .into_iter()
+        .filter_map(|((id, network), addresses)| {
+            let service = set
+                .services
+                .get(&id)
+                .filter(|it| it.keeps_addresses && it.aliases.contains_key(&network))?;
+            let vni = set.networks.get(&network).filter(|view| !view.ingress)?.vni.0;
+            let leads_to = match service.vips.get(&network) {
+                Some(vip) => KeptFor::Vip(*vip),
+                None => KeptFor::Backends(backends.get(&(id, network)).cloned().unwrap_or_default()),
+            };
+            let TaskAddresses { given_up, members } = addresses;
+            Some(KeptAddresses {
+                vni,
+                service: service.name.clone(),
+                leads_to,
+                given_up,
+                members,
+            })
+        });
     kept.collect()
 }
 
@@ -65,14 +78,23 @@ fn task_addresses(
 ) -> BTreeMap<(ServiceId, NetworkId), TaskAddresses> {
     let mut all = BTreeMap::<_, TaskAddresses>::new();
     for ((network, address), service) in &set.kept_addresses {
-        all.entry((*service, *network)).or_default().given_up.insert(*address);
+        all.entry((*service, *network))
+            .or_default()
+            .given_up
+            .insert(*address);
     }
     for view in set.endpoints.values() {
         // Proxies such as Traefik connect to the tasks' own addresses.
         if should_redirect(view, facts) || set.is_withdrawn(view.service, view.spec_version) {
-            all.entry((view.service, view.network)).or_default().given_up.insert(view.address);
+            all.entry((view.service, view.network))
+                .or_default()
+                .given_up
+                .insert(view.address);
         } else if view.node == facts.node.id {
-            all.entry((view.service, view.network)).or_default().members.insert(view.address);
+            all.entry((view.service, view.network))
+                .or_default()
+                .members
+                .insert(view.address);
         }
     }
     all
@@ -80,8 +102,8 @@ fn task_addresses(
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::id::NodeId;
     use mesh_dataplane::Reachability;
+    use mesh_model::id::NodeId;
 
     use super::*;
     use crate::samples::{self, FRONT, THERE, WEB, address, net};
@@ -89,7 +111,10 @@ mod tests {
     fn given_up(change: impl Fn(&mut EndpointView), facts: &LocalFacts) -> Vec<IpAddr> {
         let mut set = samples::set();
         samples::change_endpoints(&mut set, change);
-        kept_addresses(&set, facts, &BTreeMap::new()).into_iter().flat_map(|kept| kept.given_up).collect()
+        kept_addresses(&set, facts, &BTreeMap::new())
+            .into_iter()
+            .flat_map(|kept| kept.given_up)
+            .collect()
     }
 
     #[test]
@@ -98,7 +123,16 @@ mod tests {
         assert_eq!(given_up(|view| view.leaves = true, &facts), [here, there]);
         assert_eq!(given_up(|view| view.node_is_away = true, &facts), [there]);
         let peers = [(NodeId::from_bits(THERE), Reachability::Lost)].into();
-        assert_eq!(given_up(|_| {}, &LocalFacts { peers, ..samples::facts() }), [there]);
+        assert_eq!(
+            given_up(
+                |_| {},
+                &LocalFacts {
+                    peers,
+                    ..samples::facts()
+                }
+            ),
+            [there]
+        );
         facts.tasks.values_mut().next().unwrap().serving = false;
         assert!(given_up(|view| view.active = false, &facts).is_empty());
         facts.tasks.values_mut().next().unwrap().has_ended = true;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 
+use mesh_dataplane::Withdrawals;
 use mesh_dataplane::desired::DesiredState;
 use mesh_dns::table::Table;
 
@@ -27,12 +28,14 @@ pub struct DesiredNetwork {
     /// The ports that the request proxy serves.
     pub frontends: Frontends,
     pub readiness: Readiness,
+    /// The endpoints that this node reports as withdrawn to its peers.
+    pub withdrawals: Withdrawals,
 }
 
 impl DesiredNetwork {
     /// Applies an incremental update to this network configuration. `old` and `new` are partial configurations that
-    /// describe only the changed services, before and after the change. The encryption settings, both proxies and
-    /// the readiness are always taken from `new`.
+    /// describe only the changed services, before and after the change. All fields except `state` and `names`
+    /// are taken from `new`.
     pub fn replace_part(&mut self, old: &Self, new: Self) {
         self.state.replace_part(&old.state, new.state);
         Arc::make_mut(&mut self.names).apply(old.names.diff(&new.names));
@@ -40,6 +43,7 @@ impl DesiredNetwork {
         self.gateway = new.gateway;
         self.frontends = new.frontends;
         self.readiness = new.readiness;
+        self.withdrawals = new.withdrawals;
     }
 }
 

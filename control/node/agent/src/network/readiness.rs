@@ -3,8 +3,8 @@
 //!
 //! Neither the managers nor the health of a service are inputs, because their failure would take all nodes out at once.
 
-use mesh_core::assignment::{AssignmentSet, EndpointView};
-use mesh_core::object::GATEWAY_NETWORK;
+use mesh_model::assignment::{AssignmentSet, EndpointView};
+use mesh_model::object::GATEWAY_NETWORK;
 use mesh_proxy::gateway::protocol::Unready;
 
 use crate::network::facts::LocalFacts;
@@ -33,14 +33,17 @@ impl Readiness {
         } else {
             None
         };
-        Self { port: set.settings.readiness_port, unready }
+        Self {
+            port: set.settings.readiness_port,
+            unready,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::id::NodeId;
     use mesh_dataplane::Reachability;
+    use mesh_model::id::NodeId;
 
     use super::*;
     use crate::samples::{self, THERE};
@@ -49,9 +52,16 @@ mod tests {
     fn node_is_isolated_only_if_all_public_tasks_are_unreachable() {
         let mut set = samples::set();
         let there = NodeId::from_bits(THERE);
-        let cut_off = LocalFacts { peers: [(there, Reachability::Lost)].into(), ..samples::facts() };
+        let cut_off = LocalFacts {
+            peers: [(there, Reachability::Lost)].into(),
+            ..samples::facts()
+        };
         assert_eq!(Readiness::of(&set, &cut_off).unready, None);
-        set.endpoints = set.endpoints.into_iter().filter(|(_, it)| it.node == there).collect();
+        set.endpoints = set
+            .endpoints
+            .into_iter()
+            .filter(|(_, it)| it.node == there)
+            .collect();
         assert_eq!(Readiness::of(&set, &cut_off).unready, Some(Unready::Isolated));
         assert_eq!(Readiness::of(&set, &samples::facts()).unready, None);
         set.endpoints.clear();

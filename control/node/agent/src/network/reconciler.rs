@@ -66,10 +66,15 @@ pub async fn run<N: NodeNetwork>(
         {
             reported = (generation, failed.clone(), complete);
             // Ignore a send error, which only means that the agent has stopped.
-            let _ = events.send(Event::Applied { generation, failed, complete });
+            let _ = events.send(Event::Applied {
+                generation,
+                failed,
+                complete,
+            });
         }
-        if let Some((generation, reason)) =
-            reason.clone().filter(|reason| last_error.as_ref() != Some(reason))
+        if let Some((generation, reason)) = reason
+            .clone()
+            .filter(|reason| last_error.as_ref() != Some(reason))
         {
             let _ = events.send(Event::ApplyFailed { generation, reason });
         }

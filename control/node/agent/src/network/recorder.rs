@@ -53,9 +53,16 @@ impl Recording<'_> {
     /// Returns the totals for the metrics: the edges, and the tasks and methods that have had proxied requests.
     pub fn totals(&self) -> Vec<(Edge, Counts)> {
         let mut totals = self.history.totals(self.now, HISTORY_SECS);
-        let parts =
-            [self.tasks.totals(self.now, TASK_METRICS_SECS), self.methods.totals(self.now, HISTORY_SECS)];
-        totals.extend(parts.into_iter().flatten().filter(|(_, counts)| counts.proxied != 0));
+        let parts = [
+            self.tasks.totals(self.now, TASK_METRICS_SECS),
+            self.methods.totals(self.now, HISTORY_SECS),
+        ];
+        totals.extend(
+            parts
+                .into_iter()
+                .flatten()
+                .filter(|(_, counts)| counts.proxied != 0),
+        );
         totals
     }
 }
@@ -118,17 +125,23 @@ impl TrafficRecorder {
             recorder.gauges_due = begun + GAUGE_PAUSE.max(begun.elapsed() * GAUGE_PAUSE_FACTOR);
             (gauges, recorder)
         });
-        let Ok((gauges, mut recorder)) = walk.await else { return };
+        let Ok((gauges, mut recorder)) = walk.await else {
+            return;
+        };
         let gauges = gauges.inspect_err(|error| tracing::warn!(%error, "cannot count the open connections"));
         let has_gauges = gauges.is_ok();
         let mut edges = gauges.unwrap_or_default();
         edges.extend(recorder.proxies.gauges());
-        recorder
-            .tasks
-            .set_gauges(edges.extract_if(.., |it| matches!(it.edge.target, Party::Task(_))).collect());
-        recorder
-            .methods
-            .set_gauges(edges.extract_if(.., |it| matches!(it.edge.target, Party::Method(_))).collect());
+        recorder.tasks.set_gauges(
+            edges
+                .extract_if(.., |it| matches!(it.edge.target, Party::Task(_)))
+                .collect(),
+        );
+        recorder.methods.set_gauges(
+            edges
+                .extract_if(.., |it| matches!(it.edge.target, Party::Method(_)))
+                .collect(),
+        );
         recorder.resolve_names(&mut edges).await;
         recorder.history.set_gauges(edges);
         recorder.has_gauges = has_gauges;
@@ -188,7 +201,11 @@ impl Recorder {
     /// server returns with the names, to the history.
     async fn resolve_names(&mut self, samples: &mut [Sample]) {
         let (mut external, mut wanted) = (Vec::new(), Vec::new());
-        for Sample { edge: Edge { caller, target, .. }, .. } in samples {
+        for Sample {
+            edge: Edge { caller, target, .. },
+            ..
+        } in samples
+        {
             if let Party::External(name) = target
                 && let Ok(address) = name.parse()
             {
@@ -197,17 +214,34 @@ impl Recorder {
             }
         }
         let DestinationNames { names, failed } = self.destination_names(wanted).await.unwrap_or_default();
-        for (name, found) in external.into_iter().zip(names).filter(|(_, found)| !found.is_empty()) {
+        for (name, found) in external
+            .into_iter()
+            .zip(names)
+            .filter(|(_, found)| !found.is_empty())
+        {
             *name = found.join(",");
         }
         let failed = failed.into_iter().map(|(service, name, count)| {
             let mut counts = Counts::default();
             // Count a name without a dot as refused, even if network policy denied the query. Such a name most likely
             // refers to a missing service.
-            *(if name.contains('.') { &mut counts.denied } else { &mut counts.refused }) = count;
-            let caller = if service.is_empty() { Party::Container } else { Party::Service(service) };
+            *(if name.contains('.') {
+                &mut counts.denied
+            } else {
+                &mut counts.refused
+            }) = count;
+            let caller = if service.is_empty() {
+                Party::Container
+            } else {
+                Party::Service(service)
+            };
             Sample {
-                edge: Edge { caller, target: Party::External(name), port: 0, udp: false },
+                edge: Edge {
+                    caller,
+                    target: Party::External(name),
+                    port: 0,
+                    udp: false,
+                },
                 version: 0,
                 client: 0,
                 counts,

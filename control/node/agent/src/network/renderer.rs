@@ -14,9 +14,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh_core::assignment::{AssignmentChanges, AssignmentSet, ClusterNames};
-use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::object::{EndpointId, GATEWAY_NETWORK};
+use mesh_model::assignment::{AssignmentChanges, AssignmentSet, ClusterNames};
+use mesh_model::id::{NetworkId, NodeId, ServiceId};
+use mesh_model::object::{EndpointId, GATEWAY_NETWORK};
 
 use crate::helpers::encryption::desired::DesiredEncryption;
 use crate::helpers::gateway::desired::GatewayRenderer;
@@ -67,10 +67,18 @@ impl NetworkRenderer {
         let old = std::mem::replace(&mut self.set, set.without_contents());
         let old_facts = self.facts.take();
         let changes = old.difference(&self.set);
-        let mut dirty: BTreeSet<_> =
-            changes.services.keys().chain(changes.service_names.keys()).copied().collect();
+        let mut dirty: BTreeSet<_> = changes
+            .services
+            .keys()
+            .chain(changes.service_names.keys())
+            .copied()
+            .collect();
         for (side, present) in [(&old, false), (set, true)] {
-            for (id, view) in changes.endpoints.keys().filter_map(|id| side.endpoints.get_key_value(id)) {
+            for (id, view) in changes
+                .endpoints
+                .keys()
+                .filter_map(|id| side.endpoints.get_key_value(id))
+            {
                 dirty.insert(view.service);
                 update(&mut self.endpoints, view.service, *id, present);
                 update(
@@ -80,21 +88,18 @@ impl NetworkRenderer {
                     present,
                 );
             }
-            for (key, service) in
-                changes.kept_addresses.keys().filter_map(|key| side.kept_addresses.get_key_value(key))
+            for (key, service) in changes
+                .kept_addresses
+                .keys()
+                .filter_map(|key| side.kept_addresses.get_key_value(key))
             {
                 dirty.insert(*service);
                 update(&mut self.kept_addresses, *service, *key, present);
             }
         }
-        for (one, other) in
-            old_facts.iter().flat_map(|old| [(&old.tasks, &facts.tasks), (&facts.tasks, &old.tasks)])
-        {
-            let tasks = one.iter().filter(|(id, task)| other.get(id) != Some(task));
-            let own =
-                tasks.flat_map(|(_, task)| task.endpoints.iter().chain(task.routed.iter().map(|it| &it.0)));
-            let views = own.filter_map(|it| set.endpoints.get(&it.id));
-            dirty.extend(views.map(|view| view.service));
+        if let Some(old_facts) = &old_facts {
+            dirty.extend(changed_services(set, old_facts, facts));
+            dirty.extend(changed_services(set, facts, old_facts));
         }
         let mut affected = dirty.clone();
         for (side, present) in [(&old, false), (set, true)] {
@@ -103,9 +108,17 @@ impl NetworkRenderer {
                 update(&mut self.claims, name, service, present);
             }
         }
-        let endpoints = pick(&set.endpoints, self.locations.values().filter_map(BTreeSet::first));
-        let old_summary =
-            std::mem::replace(&mut self.summary, AssignmentSet { endpoints, ..without_services(set) });
+        let endpoints = pick(
+            &set.endpoints,
+            self.locations.values().filter_map(BTreeSet::first),
+        );
+        let old_summary = std::mem::replace(
+            &mut self.summary,
+            AssignmentSet {
+                endpoints,
+                ..without_services(set)
+            },
+        );
         let has_same_encryption = old.settings.encryption == set.settings.encryption;
         let is_local = |old: &LocalFacts| {
             (&old.node, &old.peers, &old.dead_tunnels) == (&facts.node, &facts.peers, &facts.dead_tunnels)
@@ -121,20 +134,40 @@ impl NetworkRenderer {
         self.proxy.render(set, facts, dirty, &self.endpoints);
         let (gateway, frontends) = (self.gateway.desired.clone(), self.proxy.frontends.clone());
         let Some(old_facts) = old_facts else {
-            return (None, DesiredNetwork { gateway, frontends, ..network(set, &self.summary, facts) });
+            return (
+                None,
+                DesiredNetwork {
+                    gateway,
+                    frontends,
+                    ..network(set, &self.summary, facts)
+                },
+            );
         };
         let before = network(&self.slice(&old, &affected, &changes), &old_summary, &old_facts);
         let after = network(&self.slice(set, &affected, &changes), &self.summary, facts);
         (
-            Some(DesiredNetwork { gateway: old_gateway, frontends: old_frontends, ..before }),
-            DesiredNetwork { gateway, frontends, ..after },
+            Some(DesiredNetwork {
+                gateway: old_gateway,
+                frontends: old_frontends,
+                ..before
+            }),
+            DesiredNetwork {
+                gateway,
+                frontends,
+                ..after
+            },
         )
     }
 
     /// Updates the holds of the `changed` services, or of all services.
     fn update_holds(&self, facts: &mut LocalFacts, changed: Option<&BTreeSet<ServiceId>>, now: u64) {
-        let all =
-            || self.endpoints.keys().chain(facts.holds.keys().map(|(service, _)| service)).copied().collect();
+        let all = || {
+            self.endpoints
+                .keys()
+                .chain(facts.holds.keys().map(|(service, _)| service))
+                .copied()
+                .collect()
+        };
         for service in changed.cloned().unwrap_or_else(all) {
             let ids = self.endpoints.get(&service).into_iter().flatten();
             let views: Vec<_> = ids.filter_map(|id| self.set.endpoints.get(id)).collect();
@@ -153,9 +186,14 @@ impl NetworkRenderer {
         changes: &AssignmentChanges,
     ) -> AssignmentSet {
         let endpoints = services.iter().filter_map(|id| self.endpoints.get(id)).flatten();
-        let kept = services.iter().filter_map(|id| self.kept_addresses.get(id)).flatten();
-        let names =
-            ClusterNames { services: pick(&set.names.services, services), ..ClusterNames::clone(&set.names) };
+        let kept = services
+            .iter()
+            .filter_map(|id| self.kept_addresses.get(id))
+            .flatten();
+        let names = ClusterNames {
+            services: pick(&set.names.services, services),
+            ..ClusterNames::clone(&set.names)
+        };
         AssignmentSet {
             endpoints: pick(&set.endpoints, endpoints.chain(changes.endpoints.keys())),
             kept_addresses: pick(&set.kept_addresses, kept.chain(changes.kept_addresses.keys())),
@@ -166,10 +204,31 @@ impl NetworkRenderer {
     }
 }
 
+/// Returns the services of the local and the withdrawn tasks in `one` that are missing or different in `other`.
+fn changed_services(set: &AssignmentSet, one: &LocalFacts, other: &LocalFacts) -> Vec<ServiceId> {
+    let local = one
+        .tasks
+        .iter()
+        .filter(|(id, task)| other.tasks.get(id) != Some(task))
+        .flat_map(|(_, task)| task.endpoints.iter().chain(task.routed.iter().map(|it| &it.0)))
+        .filter_map(|it| Some(set.endpoints.get(&it.id)?.service));
+    let withdrawn = one
+        .withdrawn
+        .iter()
+        .filter(|(key, withdrawal)| other.withdrawn.get(key) != Some(withdrawal))
+        .map(|((service, _), _)| *service);
+    local.chain(withdrawn).collect()
+}
+
 /// Returns a copy of `set` that contains only the cluster's version and settings, the nodes and the networks.
 fn without_services(set: &AssignmentSet) -> AssignmentSet {
     let (peers, networks) = (Arc::clone(&set.peers), set.networks.clone());
-    let mut copy = AssignmentSet { settings: set.settings, peers, networks, ..AssignmentSet::default() };
+    let mut copy = AssignmentSet {
+        settings: set.settings,
+        peers,
+        networks,
+        ..AssignmentSet::default()
+    };
     copy.managers.clone_from(&set.managers);
     copy
 }
@@ -179,7 +238,7 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
     let whole = desired_state(summary, facts);
     (state.probed, state.node) = (whole.probed, whole.node);
     state.sort();
-    let encryption = DesiredEncryption::of(summary, &facts.node);
+    let encryption = DesiredEncryption::of(summary, &facts.node, &facts.own_withdrawals);
     DesiredNetwork {
         state,
         names: Arc::new(dns_table(set, facts, 0)),
@@ -187,6 +246,7 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
         gateway: None,
         frontends: Frontends::new(),
         readiness: Readiness::of(summary, facts),
+        withdrawals: facts.own_withdrawals.clone(),
     }
 }
 
@@ -194,15 +254,26 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
 /// prefix `tasks.` is removed from the names.
 fn claims(set: &AssignmentSet) -> impl Iterator<Item = ((NetworkId, String), ServiceId)> {
     let of_services = set.services.iter().flat_map(|(id, view)| {
-        let names =
-            view.aliases.iter().map(|(network, aliases)| (*network, aliases.iter().chain([&view.name])));
+        let names = view
+            .aliases
+            .iter()
+            .map(|(network, aliases)| (*network, aliases.iter().chain([&view.name])));
         names.flat_map(move |(network, names)| names.map(move |name| (network, name, *id)))
     });
-    let of_tasks = set.endpoints.values().filter(|view| view.network != GATEWAY_NETWORK).flat_map(|view| {
-        view.hostname.iter().chain([&view.task_name]).map(|name| (view.network, name, view.service))
-    });
+    let of_tasks = set
+        .endpoints
+        .values()
+        .filter(|view| view.network != GATEWAY_NETWORK)
+        .flat_map(|view| {
+            view.hostname
+                .iter()
+                .chain([&view.task_name])
+                .map(|name| (view.network, name, view.service))
+        });
     let key = |name: &str| name.to_ascii_lowercase().trim_start_matches("tasks.").to_owned();
-    of_services.chain(of_tasks).map(move |(network, name, service)| ((network, key(name)), service))
+    of_services
+        .chain(of_tasks)
+        .map(move |(network, name, service)| ((network, key(name)), service))
 }
 
 /// Returns the entries of `table` with the given keys.
@@ -210,14 +281,19 @@ fn pick<'a, K: Ord + Copy + 'a, V: Clone>(
     table: &OrdMap<K, V>,
     keys: impl IntoIterator<Item = &'a K>,
 ) -> OrdMap<K, V> {
-    keys.into_iter().filter_map(|key| Some((*key, table.get(key)?.clone()))).collect()
+    keys.into_iter()
+        .filter_map(|key| Some((*key, table.get(key)?.clone())))
+        .collect()
 }
 
 /// Adds `value` to the set under `key` if `present`, and removes it otherwise.
 fn update<K: Ord, V: Ord>(index: &mut Index<K, V>, key: K, value: V, present: bool) {
     if present {
         index.entry(key).or_default().insert(value);
-    } else if index.get_mut(&key).is_some_and(|values| values.remove(&value) && values.is_empty()) {
+    } else if index
+        .get_mut(&key)
+        .is_some_and(|values| values.remove(&value) && values.is_empty())
+    {
         index.remove(&key);
     }
 }

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::assignment::{AssignmentSet, EndpointView};
-use mesh_core::label::DEFAULT_WEIGHT;
-use mesh_core::object::EndpointId;
 use mesh_dataplane::desired::Endpoint;
+use mesh_model::assignment::{AssignmentSet, EndpointView};
+use mesh_model::label::DEFAULT_WEIGHT;
+use mesh_model::object::EndpointId;
 
 /// Sets the load balancing weight in `endpoints` for each of `backends`, which belong to one service in one network.
 pub(crate) fn set_weights(
@@ -31,12 +31,25 @@ pub(crate) fn weigher<'a>(
     set: &'a AssignmentSet,
     views: &[&EndpointView],
 ) -> impl Fn(&EndpointView) -> u64 + use<'a> {
-    let canary = views.first().and_then(|view| set.services.get(&view.service)?.canary);
+    let canary = views
+        .first()
+        .and_then(|view| set.services.get(&view.service)?.canary);
     let is_new =
         move |view: &EndpointView| canary.is_some_and(|canary| canary.spec_version == view.spec_version);
-    let of_node =
-        |view: &EndpointView| u64::from(set.peers.get(&view.node).map_or(DEFAULT_WEIGHT, |node| node.weight));
-    let sum = |new| views.iter().filter(|view| is_new(view) == new).map(|view| of_node(view)).sum::<u64>();
+    let of_node = |view: &EndpointView| {
+        u64::from(
+            set.peers
+                .get(&view.node)
+                .map_or(DEFAULT_WEIGHT, |node| node.weight),
+        )
+    };
+    let sum = |new| {
+        views
+            .iter()
+            .filter(|view| is_new(view) == new)
+            .map(|view| of_node(view))
+            .sum::<u64>()
+    };
     let percent = canary.map_or(0, |canary| u64::from(canary.percent.min(100)));
     let (of_new, of_old) = (percent * sum(false), (100 - percent) * sum(true));
     move |view| of_node(view) * if is_new(view) { of_new } else { of_old }.max(1)

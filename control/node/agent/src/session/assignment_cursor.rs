@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, GapError};
-use mesh_core::id::NodeId;
+use mesh_model::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, GapError};
+use mesh_model::id::NodeId;
 
 use crate::saved_state::SavedState;
 
@@ -28,7 +28,10 @@ pub struct AssignmentCursor {
 }
 
 fn candidates(set: &AssignmentSet) -> BTreeMap<NodeId, Vec<IpAddr>> {
-    set.peers.iter().map(|(node, peer)| (*node, peer.candidates.clone())).collect()
+    set.peers
+        .iter()
+        .map(|(node, peer)| (*node, peer.candidates.clone()))
+        .collect()
 }
 
 impl AssignmentCursor {
@@ -56,7 +59,11 @@ impl AssignmentCursor {
     /// Returns the addresses of the managers' interfaces, each with the port that its manager advertises.
     pub fn manager_candidates(&self) -> Vec<SocketAddr> {
         let all = self.addresses.iter().flat_map(|(node, addr)| {
-            self.candidates.get(node).into_iter().flatten().map(|ip| SocketAddr::new(*ip, addr.port()))
+            self.candidates
+                .get(node)
+                .into_iter()
+                .flatten()
+                .map(|ip| SocketAddr::new(*ip, addr.port()))
         });
         all.collect()
     }
@@ -87,7 +94,10 @@ impl AssignmentCursor {
             }
             AssignmentUpdate::Increment { from, changes, .. } => {
                 if self.version != *from {
-                    return Err(GapError { have: self.version, from: *from });
+                    return Err(GapError {
+                        have: self.version,
+                        from: *from,
+                    });
                 }
                 if let Some(settings) = &changes.settings {
                     self.heartbeat = settings.heartbeat.max(HEARTBEAT_MIN);
@@ -113,7 +123,7 @@ impl AssignmentCursor {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::assignment::{AssignmentChanges, ClusterSettings};
+    use mesh_model::assignment::{AssignmentChanges, ClusterSettings};
 
     use super::*;
 
@@ -122,10 +132,15 @@ mod tests {
     }
 
     fn full(version: u64) -> AssignmentUpdate {
-        let managers = [1, 2].map(|number| (NodeId::from_bits(number.into()), addr(number))).into();
+        let managers = [1, 2]
+            .map(|number| (NodeId::from_bits(number.into()), addr(number)))
+            .into();
         AssignmentUpdate::Full {
             version,
-            set: Box::new(AssignmentSet { managers, ..AssignmentSet::default() }),
+            set: Box::new(AssignmentSet {
+                managers,
+                ..AssignmentSet::default()
+            }),
         }
     }
 
@@ -134,8 +149,15 @@ mod tests {
         changes.managers.insert(NodeId::from_bits(1), None);
         changes.managers.insert(NodeId::from_bits(3), Some(addr(3)));
         let heartbeat = Duration::from_millis(200);
-        changes.settings = Some(ClusterSettings { heartbeat, ..ClusterSettings::default() });
-        AssignmentUpdate::Increment { from, to, changes: Box::new(changes) }
+        changes.settings = Some(ClusterSettings {
+            heartbeat,
+            ..ClusterSettings::default()
+        });
+        AssignmentUpdate::Increment {
+            from,
+            to,
+            changes: Box::new(changes),
+        }
     }
 
     #[test]
@@ -153,28 +175,46 @@ mod tests {
         let mut cursor = AssignmentCursor::after(&SavedState::default());
         cursor.advance(&full(5)).unwrap();
         let before = cursor.clone();
-        assert_eq!(cursor.advance(&increment(4, 6)), Err(GapError { have: 5, from: 4 }));
+        assert_eq!(
+            cursor.advance(&increment(4, 6)),
+            Err(GapError { have: 5, from: 4 })
+        );
         assert_eq!(cursor, before);
     }
 
     #[test]
     fn session_resumes_only_if_agent_has_latest_assignment_version() {
-        let held = |version| AssignmentDigest { version, digest: [7; 32] };
+        let held = |version| AssignmentDigest {
+            version,
+            digest: [7; 32],
+        };
         let mut cursor = AssignmentCursor::after(&SavedState::default());
         cursor.advance(&full(5)).unwrap();
         assert_eq!(cursor.open(Some(held(5))), Some(held(5)));
         cursor.advance(&increment(5, 6)).unwrap();
         assert_eq!(cursor.open(Some(held(5))), None, "the agent missed an update");
-        assert!(cursor.advance(&increment(6, 7)).is_err(), "only a full update is accepted after a reset");
+        assert!(
+            cursor.advance(&increment(6, 7)).is_err(),
+            "only a full update is accepted after a reset"
+        );
         cursor.advance(&full(7)).unwrap();
         assert_eq!(cursor.open(None), None);
-        assert_eq!(AssignmentCursor::after(&SavedState::default()).open(Some(held(0))), None);
+        assert_eq!(
+            AssignmentCursor::after(&SavedState::default()).open(Some(held(0))),
+            None
+        );
     }
 
     #[test]
     fn incremental_update_is_accepted_after_restart() {
-        let AssignmentUpdate::Full { set, .. } = full(5) else { unreachable!() };
-        let saved = SavedState { set: *set, version: 5, ..SavedState::default() };
+        let AssignmentUpdate::Full { set, .. } = full(5) else {
+            unreachable!()
+        };
+        let saved = SavedState {
+            set: *set,
+            version: 5,
+            ..SavedState::default()
+        };
         let mut cursor = AssignmentCursor::after(&saved);
         assert_eq!(cursor.managers(), [addr(1), addr(2)]);
         cursor.advance(&increment(5, 6)).unwrap();

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
-use mesh_core::object::NodeDescription;
 use mesh_identity::PeerIdentity;
+use mesh_model::assignment::{AssignmentDigest, AssignmentUpdate};
+use mesh_model::object::NodeDescription;
 use mesh_rpc::client::{self, Liveness};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::proto::dispatcher_client::DispatcherClient;
@@ -67,6 +67,8 @@ pub(super) struct Connection<'a> {
     /// The refresh of the node description that is in progress, if any. It runs in the background, so that a slow
     /// refresh does not delay heartbeats.
     refresh: JoinSet<NodeDescription>,
+    /// The outage within this session of which the agent was last notified.
+    outage: Option<u64>,
 }
 
 /// The timers of a session.
@@ -90,6 +92,7 @@ impl<'a> Connection<'a> {
             digest_request: None,
             request_tasks: JoinSet::new(),
             refresh: JoinSet::new(),
+            outage: None,
         }
     }
 
@@ -121,6 +124,10 @@ impl<'a> Connection<'a> {
             report: None,
         };
         loop {
+            self.follow_outage();
+            let overdue_at = outbox
+                .acknowledgement_deadline()
+                .filter(|_| self.outage.is_none());
             tokio::select! {
                 // Check for messages from the manager before checking the heartbeat timeout. After this process was
                 // suspended, the timeout may have expired while the manager's reply was waiting to be read.
@@ -136,6 +143,7 @@ impl<'a> Connection<'a> {
                     timers.report = None;
                     self.report(&to).await?;
                 }
+                () = at(overdue_at) => {}
                 () = outbox.changed(), if timers.report.is_none() => timers.report = Some(Instant::now() + BATCH_DELAY),
                 held = digest_reply(&mut self.digest_request) => self.compare(held, &to).await?,
                 _ = timers.compare.tick() => self.digest_request = Some(self.keeper.digest_client.request()),
@@ -153,21 +161,44 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// Wakes the agent if the session has stopped working, so that the agent restarts its tasks by itself.
+    fn follow_outage(&mut self) {
+        let outage = self.keeper.settings.outbox.outage();
+        let former = std::mem::replace(&mut self.outage, outage);
+        match (former, outage) {
+            (None, Some(_)) => {
+                tracing::warn!("the manager is not storing task statuses; tasks restart locally");
+            }
+            (Some(_), None) => tracing::info!("the manager is storing task statuses again"),
+            _ => {}
+        }
+        if outage.is_some() && outage != former {
+            // Ignore a send error, which means that the agent has stopped.
+            let _ = self.keeper.settings.events.send(Event::Reconcile);
+        }
+    }
+
     async fn connect(
         &mut self,
         manager: SocketAddr,
         connect_timeout: Duration,
     ) -> Result<(ManagerSender, Streaming<ManagerMessage>), SessionError> {
         let tls = Arc::new(self.keeper.settings.tls.client_config()?);
-        let liveness = Liveness { connect: connect_timeout, ..Liveness::QUICK };
+        let liveness = Liveness {
+            connect: connect_timeout,
+            ..Liveness::QUICK
+        };
         let normal = priority::normal();
         let images = {
             let _transfer_at_normal_priority = normal.enter();
             client::image_channel(manager.to_string(), Arc::clone(&tls))
         };
-        let channel = client::connect_with(manager.to_string(), tls, liveness).await.map_err(|error| {
-            SessionError::Connect { manager, error: client::describe_connect_error(&error, &self.own()) }
-        })?;
+        let channel = client::connect_with(manager.to_string(), tls, liveness)
+            .await
+            .map_err(|error| SessionError::Connect {
+                manager,
+                error: client::describe_connect_error(&error, &self.own()),
+            })?;
         let mut client = DispatcherClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX);
@@ -177,15 +208,29 @@ impl<'a> Connection<'a> {
         let tasks = (held.is_some() || !tasks.is_empty()).then(|| envelope::seal(&tasks));
         let held = self.keeper.cursor.open(held).map(digest_to_proto);
         let (to, queue) = mpsc::channel(16);
-        send(&to, agent_message::Kind::Hello(Hello { held, tasks, ..self.hello() })).await?;
+        send(
+            &to,
+            agent_message::Kind::Hello(Hello {
+                held,
+                tasks,
+                ..self.hello()
+            }),
+        )
+        .await?;
         let answered = timeout(SESSION_TIMEOUT, client.session(ReceiverStream::new(queue))).await;
-        let silent = |_| SessionError::Silent { after: SESSION_TIMEOUT };
+        let silent = |_| SessionError::Silent {
+            after: SESSION_TIMEOUT,
+        };
         let answered = answered.map_err(silent)?;
-        let from = answered.map_err(|status| self.refused(manager, status))?.into_inner();
+        let from = answered
+            .map_err(|status| self.refused(manager, status))?
+            .into_inner();
         self.keeper.settings.channel.send_replace(Some(channel.clone()));
         self.keeper.settings.image_channel.send_replace(Some(images));
-        self.request_tasks
-            .spawn_on(requests::serve(channel, Arc::clone(&self.keeper.settings.requests)), &normal);
+        self.request_tasks.spawn_on(
+            requests::serve(channel, Arc::clone(&self.keeper.settings.requests)),
+            &normal,
+        );
         Ok((to, from))
     }
 
@@ -198,9 +243,10 @@ impl<'a> Connection<'a> {
     /// a manager's rejection of the client certificate arrives only after the handshake.
     fn refused(&self, manager: SocketAddr, status: Status) -> SessionError {
         match client::tls_error(&status) {
-            Some(error) => {
-                SessionError::Connect { manager, error: client::describe_tls_error(error, Some(&self.own())) }
-            }
+            Some(error) => SessionError::Connect {
+                manager,
+                error: client::describe_tls_error(error, Some(&self.own())),
+            },
             None => status.into(),
         }
     }
@@ -208,7 +254,10 @@ impl<'a> Connection<'a> {
     fn hello(&self) -> Hello {
         let addresses = *self.keeper.settings.addresses.borrow();
         let volumes = self.keeper.settings.describer.volumes.borrow().clone();
-        let description = NodeDescription { volumes, ..self.described.clone() };
+        let description = NodeDescription {
+            volumes,
+            ..self.described.clone()
+        };
         Hello {
             description: Some(envelope::seal(&description)),
             advertise_addr: addresses.advertise.to_string(),
@@ -250,15 +299,20 @@ impl<'a> Connection<'a> {
             Some(manager_message::Kind::Assignments(encoded)) => {
                 self.handle_assignments(envelope::open("an assignment update", Some(&encoded))?)
             }
-            Some(manager_message::Kind::Close(close)) => {
-                Err(SessionError::Closed { reason: close.reason, same_manager: close.same_manager })
-            }
+            Some(manager_message::Kind::Close(close)) => Err(SessionError::Closed {
+                reason: close.reason,
+                same_manager: close.same_manager,
+            }),
             Some(manager_message::Kind::Acknowledged(taken)) => {
                 self.keeper.settings.outbox.acknowledge(taken.number);
                 Ok(())
             }
-            // Ignore a heartbeat reply, and also an unknown kind of message from a newer manager.
-            Some(manager_message::Kind::Heartbeat(_)) | None => Ok(()),
+            Some(manager_message::Kind::Heartbeat(reply)) => {
+                self.keeper.settings.outbox.set_cannot_store(reply.cannot_store);
+                Ok(())
+            }
+            // Ignore an unknown kind of message from a newer manager.
+            None => Ok(()),
         }
     }
 
@@ -266,7 +320,11 @@ impl<'a> Connection<'a> {
         self.keeper.cursor.advance(&update)?;
         self.keeper.update_managers();
         let resumed = matches!(update, AssignmentUpdate::Increment { .. });
-        self.keeper.settings.events.send(Event::Update(update)).map_err(|_| SessionError::NoAgent)?;
+        self.keeper
+            .settings
+            .events
+            .send(Event::Update(update))
+            .map_err(|_| SessionError::NoAgent)?;
         if let (None, Some(manager)) = (self.open, self.manager) {
             self.open = Some(Instant::now());
             if resumed {
@@ -275,7 +333,9 @@ impl<'a> Connection<'a> {
                 self.digest_request = Some(self.keeper.digest_client.request());
             }
             tracing::info!(resumed, "manager session established");
-            self.keeper.state.send_replace(SessionState::Open { manager, resumed });
+            self.keeper
+                .state
+                .send_replace(SessionState::Open { manager, resumed });
         }
         Ok(())
     }
@@ -290,9 +350,15 @@ impl<'a> Connection<'a> {
                 Err(SessionError::AgentHangs)
             }
             Some(HeartbeatAction::Send(number)) => {
-                send(to, agent_message::Kind::Heartbeat(Heartbeat { number })).await
+                let heartbeat = Heartbeat {
+                    number,
+                    ..Heartbeat::default()
+                };
+                send(to, agent_message::Kind::Heartbeat(heartbeat)).await
             }
-            Some(HeartbeatAction::Silent) => Err(SessionError::Silent { after: HEARTBEAT_TIMEOUT }),
+            Some(HeartbeatAction::Silent) => Err(SessionError::Silent {
+                after: HEARTBEAT_TIMEOUT,
+            }),
             None => Ok(()),
         }
     }
@@ -365,7 +431,9 @@ impl<'a> Connection<'a> {
         let outbox = &self.keeper.settings.outbox;
         let taken = async {
             while !outbox.is_acknowledged() {
-                let Ok(Some(message)) = from.message().await else { return };
+                let Ok(Some(message)) = from.message().await else {
+                    return;
+                };
                 if let Some(manager_message::Kind::Acknowledged(taken)) = message.kind {
                     outbox.acknowledge(taken.number);
                 }
@@ -379,18 +447,26 @@ impl<'a> Connection<'a> {
 }
 
 fn digest_to_proto(held: AssignmentDigest) -> proto::AssignmentDigest {
-    proto::AssignmentDigest { version: held.version, digest: held.digest.to_vec() }
+    proto::AssignmentDigest {
+        version: held.version,
+        digest: held.digest.to_vec(),
+    }
 }
 
 fn stream_closed() -> SessionError {
-    SessionError::Closed { reason: "the gRPC stream was closed".to_owned(), same_manager: false }
+    SessionError::Closed {
+        reason: "the gRPC stream was closed".to_owned(),
+        same_manager: false,
+    }
 }
 
 /// Sends a message to the manager. Fails if the stream has closed or stays blocked for `HEARTBEAT_TIMEOUT`.
 async fn send(to: &ManagerSender, kind: agent_message::Kind) -> Result<(), SessionError> {
     match timeout(HEARTBEAT_TIMEOUT, to.send(AgentMessage { kind: Some(kind) })).await {
         Ok(sent) => sent.map_err(|_| stream_closed()),
-        Err(_) => Err(SessionError::Silent { after: HEARTBEAT_TIMEOUT }),
+        Err(_) => Err(SessionError::Silent {
+            after: HEARTBEAT_TIMEOUT,
+        }),
     }
 }
 

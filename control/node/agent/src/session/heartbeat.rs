@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 use tokio::time::Instant;
 
 /// Time within which a manager must reply to a heartbeat.
@@ -34,7 +34,12 @@ pub struct HeartbeatTimer {
 impl HeartbeatTimer {
     /// Creates a timer whose first heartbeat is due at `now`.
     pub fn new(interval: Duration, now: Instant) -> Self {
-        Self { interval, next: now, number: 0, unanswered: None }
+        Self {
+            interval,
+            next: now,
+            number: 0,
+            unanswered: None,
+        }
     }
 
     /// Changes the heartbeat interval. The next heartbeat may move earlier, but never later.
@@ -52,12 +57,16 @@ impl HeartbeatTimer {
 
     /// Returns the time at which [`Self::wake`] must be called next.
     pub fn wake_at(&self) -> Instant {
-        self.unanswered.map_or(self.next, |since| self.next.min(since + HEARTBEAT_TIMEOUT))
+        self.unanswered
+            .map_or(self.next, |since| self.next.min(since + HEARTBEAT_TIMEOUT))
     }
 
     /// Returns `Silent` if the manager has not replied within `HEARTBEAT_TIMEOUT`, or `Send` if a heartbeat is due.
     pub fn wake(&mut self, now: Instant, entropy: &mut dyn Entropy) -> Option<HeartbeatAction> {
-        if self.unanswered.is_some_and(|since| now >= since + HEARTBEAT_TIMEOUT) {
+        if self
+            .unanswered
+            .is_some_and(|since| now >= since + HEARTBEAT_TIMEOUT)
+        {
             return Some(HeartbeatAction::Silent);
         }
         if now < self.next {
@@ -90,11 +99,17 @@ mod tests {
         let begin = Instant::now();
         for (drawn, wait) in [(0, SECOND), (200_000_000, SECOND * 4 / 5)] {
             let mut heartbeat = HeartbeatTimer::new(SECOND, begin);
-            assert_eq!(heartbeat.wake(begin, &mut Drawn(drawn)), Some(HeartbeatAction::Send(1)));
+            assert_eq!(
+                heartbeat.wake(begin, &mut Drawn(drawn)),
+                Some(HeartbeatAction::Send(1))
+            );
             heartbeat.record_reply();
             assert_eq!(heartbeat.wake_at(), begin + wait);
             assert_eq!(heartbeat.wake(begin + wait / 2, &mut Drawn(drawn)), None);
-            assert_eq!(heartbeat.wake(begin + wait, &mut Drawn(drawn)), Some(HeartbeatAction::Send(2)));
+            assert_eq!(
+                heartbeat.wake(begin + wait, &mut Drawn(drawn)),
+                Some(HeartbeatAction::Send(2))
+            );
         }
     }
 
@@ -116,7 +131,10 @@ mod tests {
         let mut heartbeat = HeartbeatTimer::new(SECOND / 2, begin);
         let mut now = begin;
         for number in 1..100 {
-            assert_eq!(heartbeat.wake(now, &mut Drawn(0)), Some(HeartbeatAction::Send(number)));
+            assert_eq!(
+                heartbeat.wake(now, &mut Drawn(0)),
+                Some(HeartbeatAction::Send(number))
+            );
             now = heartbeat.wake_at();
             heartbeat.record_reply();
         }

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_core::id::{Entropy, NodeId};
+use mesh_model::id::{Entropy, NodeId};
 use mesh_rpc::backoff::Backoff;
 
 /// Initial backoff between rounds of connection attempts. Each round tries every manager.
@@ -56,7 +56,10 @@ impl ManagerSelector {
 
     /// Returns the next action, or `None` if `managers` is empty.
     pub fn next(&mut self, managers: &[SocketAddr], entropy: &mut dyn Entropy) -> Option<SelectorAction> {
-        let left = managers.iter().chain(&self.fallbacks).filter(|manager| !self.tried.contains(manager));
+        let left = managers
+            .iter()
+            .chain(&self.fallbacks)
+            .filter(|manager| !self.tried.contains(manager));
         if let Some(manager) = left.min_by_key(|manager| self.rank(manager)) {
             return Some(SelectorAction::Connect(*manager));
         }
@@ -67,12 +70,17 @@ impl ManagerSelector {
         // Add jitter, so that nodes that were disconnected together do not reconnect together.
         let half = self.backoff.next_wait() / 2;
         let spread = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX);
-        Some(SelectorAction::Wait(half + Duration::from_nanos(entropy.below(spread + 1))))
+        Some(SelectorAction::Wait(
+            half + Duration::from_nanos(entropy.below(spread + 1)),
+        ))
     }
 
     /// Returns the connect timeout for the next attempt.
     pub fn connect_timeout(&self) -> Duration {
-        CONNECT_TIMEOUT.0.saturating_mul(1 << self.backoff.failures().min(10)).min(CONNECT_TIMEOUT.1)
+        CONNECT_TIMEOUT
+            .0
+            .saturating_mul(1 << self.backoff.failures().min(10))
+            .min(CONNECT_TIMEOUT.1)
     }
 
     /// Records that a session with `manager` has ended or could not be opened. `stable` means that the session lasted
@@ -95,7 +103,11 @@ impl ManagerSelector {
     fn rank(&self, manager: &SocketAddr) -> (bool, bool, u64) {
         let mut hasher = DefaultHasher::new();
         (self.node, manager).hash(&mut hasher);
-        (self.preferred != Some(*manager), self.fallbacks.contains(manager), hasher.finish())
+        (
+            self.preferred != Some(*manager),
+            self.fallbacks.contains(manager),
+            hasher.finish(),
+        )
     }
 }
 
@@ -112,7 +124,9 @@ mod tests {
     }
 
     fn managers(count: u8) -> Vec<SocketAddr> {
-        (1..=count).map(|number| ([192, 0, 2, number], 2377).into()).collect()
+        (1..=count)
+            .map(|number| ([192, 0, 2, number], 2377).into())
+            .collect()
     }
 
     fn selector(node: u128) -> ManagerSelector {
@@ -175,7 +189,10 @@ mod tests {
     fn single_manager_is_retried_after_short_backoff() {
         let (mut selector, managers) = (selector(1), managers(1));
         for _ in 0..3 {
-            assert_eq!(selector.next(&managers, &mut Middle), Some(SelectorAction::Connect(managers[0])));
+            assert_eq!(
+                selector.next(&managers, &mut Middle),
+                Some(SelectorAction::Connect(managers[0]))
+            );
             selector.session_ended(managers[0], true);
             assert_eq!(
                 selector.next(&managers, &mut Middle),

@@ -8,12 +8,16 @@
 //! `session/connection.rs` sends the reports, and `rpc_services/dispatcher.rs` in `mesh_manager` receives them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use mesh_core::id::{NodeId, TaskId};
-use mesh_core::object::{Health, TaskState, TaskStatus};
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::object::{Health, TaskState, TaskStatus};
 use mesh_runtime::health::log::{HealthHistory, HealthLog};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::delivery::Delivery;
 
 /// Pending reports from the agent to the managers. Clones share the same state.
 #[derive(Debug, Clone, Default)]
@@ -36,14 +40,7 @@ struct Statuses {
     unsent: BTreeSet<TaskId>,
     /// Recent health check results. They are shown when a container is inspected, but are not part of status reports.
     health_logs: BTreeMap<TaskId, HealthLog>,
-    /// Number of sessions that have begun.
-    sessions: u64,
-    is_session_open: bool,
-    /// Number of the last report sent in this session.
-    last_sent: u64,
-    /// Sequence number of the last report that the manager has acknowledged. That report and all earlier ones are
-    /// durable.
-    acknowledged: u64,
+    delivery: Delivery,
     /// Version of the managers' desired state that has been applied to this node's network. `None` if there is no new
     /// version to report.
     applied: Option<u64>,
@@ -85,10 +82,8 @@ pub type Report = (u64, Vec<(TaskId, TaskStatus)>);
 
 impl Statuses {
     fn begin_session(&mut self) {
-        self.sessions += 1;
-        self.is_session_open = true;
+        self.delivery.begin_session();
         self.unsent = self.last.keys().copied().collect();
-        (self.last_sent, self.acknowledged) = (0, 0);
         self.applied = None;
         self.unschedulable_changed = !self.unschedulable_reasons.is_empty();
         self.reachable_reported.clear();
@@ -110,28 +105,33 @@ impl Statuses {
         for status in self.last.values() {
             *known.entry(status.state).or_default() += 1;
         }
-        TaskCounts { known, ended: self.ended.clone() }
+        TaskCounts {
+            known,
+            ended: self.ended.clone(),
+        }
     }
 
     fn report(&mut self) -> Option<Report> {
+        if self.delivery.is_paused() {
+            return None;
+        }
         let unsent = std::mem::take(&mut self.unsent);
         let status = |id: TaskId| Some((id, self.last.get(&id)?.clone()));
         let statuses: Vec<_> = unsent.into_iter().filter_map(status).collect();
         if statuses.is_empty() {
             return None;
         }
-        self.last_sent += 1;
-        Some((self.last_sent, statuses))
+        Some((self.delivery.send(Instant::now()), statuses))
     }
 
     fn is_acknowledged(&self) -> bool {
-        self.unsent.is_empty() && self.acknowledged >= self.last_sent
+        self.unsent.is_empty() && self.delivery.deadline().is_none()
     }
 }
 
 impl Outbox {
     fn with<T>(&self, work: impl FnOnce(&mut Statuses) -> T) -> T {
-        work(&mut self.inner.statuses.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.inner.statuses.lock())
     }
 
     /// Subscribes to the health status of the tasks that have a health check.
@@ -147,16 +147,24 @@ impl Outbox {
 
     /// Returns the recent health check results of a task.
     pub fn health_history(&self, task: TaskId) -> HealthHistory {
-        self.with(|statuses| statuses.health_logs.get(&task).map(HealthLog::history).unwrap_or_default())
+        self.with(|statuses| {
+            statuses
+                .health_logs
+                .get(&task)
+                .map(HealthLog::history)
+                .unwrap_or_default()
+        })
     }
 
     /// Sets a task's status and queues it for the next report.
     pub fn put(&self, task: TaskId, status: TaskStatus) {
         let health = status.container.as_ref().map(|container| container.health);
-        self.inner.health.send_if_modified(|known| match health.filter(|health| *health != Health::None) {
-            Some(health) => known.insert(task, health) != Some(health),
-            None => known.remove(&task).is_some(),
-        });
+        self.inner
+            .health
+            .send_if_modified(|known| match health.filter(|health| *health != Health::None) {
+                Some(health) => known.insert(task, health) != Some(health),
+                None => known.remove(&task).is_some(),
+            });
         self.with(|statuses| statuses.put(task, status));
         self.inner.changed.notify_one();
     }
@@ -168,7 +176,9 @@ impl Outbox {
 
     /// Removes the status and health check results of a task that is no longer assigned to this node.
     pub fn forget(&self, task: TaskId) {
-        self.inner.health.send_if_modified(|known| known.remove(&task).is_some());
+        self.inner
+            .health
+            .send_if_modified(|known| known.remove(&task).is_some());
         self.with(|statuses| {
             statuses.last.remove(&task);
             statuses.unsent.remove(&task);
@@ -195,7 +205,10 @@ impl Outbox {
         });
         if is_new {
             match reason {
-                "" => tracing::info!(?cause, "a condition that made this node unschedulable has cleared"),
+                "" => tracing::info!(
+                    ?cause,
+                    "a condition that made this node unschedulable has cleared"
+                ),
                 reason if cause == UnschedulableCause::HostShutdown => {
                     tracing::info!(reason, "this node accepts no new tasks");
                 }
@@ -209,8 +222,14 @@ impl Outbox {
     /// if the text is unchanged since the last report. An empty string means that the node is schedulable again.
     pub fn take_unschedulable_reason(&self) -> Option<String> {
         self.with(|statuses| {
-            let unschedulable_reasons =
-                || statuses.unschedulable_reasons.values().cloned().collect::<Vec<_>>().join("; ");
+            let unschedulable_reasons = || {
+                statuses
+                    .unschedulable_reasons
+                    .values()
+                    .cloned()
+                    .collect::<Vec<_>>()
+                    .join("; ")
+            };
             std::mem::take(&mut statuses.unschedulable_changed).then(unschedulable_reasons)
         })
     }
@@ -243,20 +262,40 @@ impl Outbox {
 
     /// Records that the session has ended, and returns whether one was open.
     pub fn end_session(&self) -> bool {
-        self.with(|statuses| std::mem::take(&mut statuses.is_session_open))
+        self.with(|statuses| statuses.delivery.end_session())
     }
 
-    /// Returns a number that identifies the current period without a session, or `None` during a session.
+    /// Records whether the manager reports that it cannot store changes. The task statuses wait while it does.
+    pub fn set_cannot_store(&self, cannot_store: bool) {
+        if self.with(|statuses| statuses.delivery.set_cannot_store(cannot_store)) {
+            self.inner.changed.notify_one();
+        }
+    }
+
+    /// Returns a number that identifies the current period without a working session, or `None` while the session
+    /// works. See [`Delivery::outage`].
     pub fn outage(&self) -> Option<u64> {
-        self.with(|statuses| (!statuses.is_session_open).then_some(statuses.sessions))
+        self.with(|statuses| statuses.delivery.outage(Instant::now()))
     }
 
-    /// Replaces a task's final status with `status`, unless a session has begun since `outage`. Returns whether it did.
+    /// Returns the time at which an outage begins unless the manager acknowledges a report, if it owes one.
+    pub fn acknowledgement_deadline(&self) -> Option<Instant> {
+        self.with(|statuses| statuses.delivery.deadline())
+    }
+
+    /// Replaces a task's final status with `status`, unless `outage` is over. Returns whether it did.
     pub fn retract(&self, task: TaskId, status: TaskStatus, outage: u64) -> bool {
-        self.with(|statuses| (statuses.sessions == outage).then(|| statuses.put(task, status)).is_some())
+        let is_retracted = self.with(|statuses| {
+            (statuses.delivery.outage(Instant::now()) == Some(outage))
+                .then(|| statuses.put(task, status))
+                .is_some()
+        });
+        self.inner.changed.notify_one();
+        is_retracted
     }
 
-    /// Takes the unsent task statuses as the next report. Returns `None` if there are none.
+    /// Takes the unsent task statuses as the next report. Returns `None` if there are none, or if the manager
+    /// cannot store them.
     pub fn report(&self) -> Option<Report> {
         self.with(Statuses::report)
     }
@@ -264,7 +303,7 @@ impl Outbox {
     /// Records that the manager has acknowledged this session's status reports up to sequence number `number`, which
     /// means that they are stored durably.
     pub fn acknowledge(&self, number: u64) {
-        self.with(|statuses| statuses.acknowledged = statuses.acknowledged.max(number));
+        self.with(|statuses| statuses.delivery.acknowledge(number, Instant::now()));
     }
 
     /// Returns whether every task status has been sent and acknowledged as durable.
@@ -286,8 +325,8 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::object::TaskState;
-    use mesh_core::time::Timestamp;
+    use mesh_model::object::TaskState;
+    use mesh_model::time::Timestamp;
 
     use super::*;
 
@@ -312,11 +351,18 @@ mod tests {
         outbox.put(ONE, status(TaskState::Running));
         outbox.put(TWO, status(TaskState::Failed));
         outbox.changed().await;
-        let reported = vec![(ONE, status(TaskState::Running)), (TWO, status(TaskState::Failed))];
+        let reported = vec![
+            (ONE, status(TaskState::Running)),
+            (TWO, status(TaskState::Failed)),
+        ];
         assert_eq!(outbox.report(), Some((1, reported.clone())));
         assert_eq!(outbox.report(), None);
         outbox.begin_session();
-        assert_eq!(outbox.report(), Some((1, reported.clone())), "report numbers restart in each session");
+        assert_eq!(
+            outbox.report(),
+            Some((1, reported.clone())),
+            "report numbers restart in each session"
+        );
         outbox.put(ONE, status(TaskState::Failed));
         outbox.forget(ONE);
         assert_eq!(outbox.report(), None);
@@ -332,9 +378,19 @@ mod tests {
             outbox.put(TWO, status(state));
         }
         let ended = [(TaskState::Failed, 1)].into();
-        assert_eq!(outbox.task_counts(), TaskCounts { known: [(TaskState::Failed, 2)].into(), ended });
+        assert_eq!(
+            outbox.task_counts(),
+            TaskCounts {
+                known: [(TaskState::Failed, 2)].into(),
+                ended
+            }
+        );
         outbox.forget(TWO);
-        assert_eq!(outbox.task_counts().ended[&TaskState::Failed], 1, "a forgotten task stays counted");
+        assert_eq!(
+            outbox.task_counts().ended[&TaskState::Failed],
+            1,
+            "a forgotten task stays counted"
+        );
     }
 
     #[test]
@@ -366,6 +422,43 @@ mod tests {
         assert!(outbox.is_acknowledged());
         outbox.begin_session();
         assert!(!outbox.is_acknowledged());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unacknowledged_end_is_retracted_within_session() {
+        let outbox = Outbox::default();
+        outbox.begin_session();
+        outbox.put(ONE, status(TaskState::Failed));
+        outbox.report();
+        outbox.changed().await;
+        assert_eq!(outbox.outage(), None);
+        tokio::time::sleep_until(outbox.acknowledgement_deadline().unwrap()).await;
+        let outage = outbox.outage().unwrap();
+        assert!(outbox.retract(ONE, status(TaskState::Running), outage));
+        outbox.changed().await;
+        assert_eq!(
+            outbox.report(),
+            Some((2, vec![(ONE, status(TaskState::Running))]))
+        );
+        outbox.acknowledge(2);
+        assert!(!outbox.retract(ONE, status(TaskState::Running), outage));
+    }
+
+    #[test]
+    fn manager_that_cannot_store_never_learns_of_retracted_end() {
+        let outbox = Outbox::default();
+        outbox.begin_session();
+        outbox.set_cannot_store(true);
+        let outage = outbox.outage().unwrap();
+        outbox.put(ONE, status(TaskState::Failed));
+        assert_eq!(outbox.report(), None);
+        assert!(outbox.retract(ONE, status(TaskState::Running), outage));
+        outbox.set_cannot_store(false);
+        assert_eq!(outbox.outage(), None);
+        assert_eq!(
+            outbox.report(),
+            Some((1, vec![(ONE, status(TaskState::Running))]))
+        );
     }
 
     #[tokio::test]

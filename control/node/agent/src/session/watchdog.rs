@@ -25,13 +25,20 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     pub fn new(agent: mpsc::UnboundedSender<Event>) -> Self {
-        Self { agent, pending_ping: None, is_up: false }
+        Self {
+            agent,
+            pending_ping: None,
+            is_up: false,
+        }
     }
 
     /// Returns `false` if the event loop has left a ping unanswered for [`REPLY_TIMEOUT`]. Sends a new ping if none is
     /// outstanding.
     pub fn allows_heartbeat(&mut self, now: Instant) -> bool {
-        self.is_up |= self.pending_ping.take_if(|(reply, _)| reply.try_recv().is_ok()).is_some();
+        self.is_up |= self
+            .pending_ping
+            .take_if(|(reply, _)| reply.try_recv().is_ok())
+            .is_some();
         let (_, deadline) = self.pending_ping.get_or_insert_with(|| {
             let (sender, reply) = oneshot::channel();
             let _ = self.agent.send(Event::Ping(sender));
@@ -74,7 +81,9 @@ mod tests {
             answer();
             assert!(watchdog.allows_heartbeat(tick()));
         }
-        let sent = (0..1000).take_while(|_| watchdog.allows_heartbeat(tick())).count();
+        let sent = (0..1000)
+            .take_while(|_| watchdog.allows_heartbeat(tick()))
+            .count();
         assert_eq!(sent, 599, "frequent heartbeats should not shorten the limit");
         answer();
         watchdog.wait_for_reply().await;

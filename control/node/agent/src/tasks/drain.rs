@@ -9,8 +9,8 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
 use mesh_dataplane::desired::REQUEST_PROXY_SOURCE_PORTS;
+use mesh_model::id::TaskId;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::netns::run_in;
@@ -31,8 +31,11 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time before the end of the grace period at which the connections that the kill will cut are counted.
 const KILL_LEAD: Duration = Duration::from_millis(100);
 /// The delays before each reset of a withdrawn canary's connections. Other nodes may be late to stop sending new ones.
-const RESET_DELAYS: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
+const RESET_DELAYS: [Duration; 3] = [
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(4),
+];
 /// Number of consecutive polls that must find no inbound connections before a task counts as drained.
 const IDLE_POLLS: u32 = 2;
 /// Interval at which `flush` checks whether the peers have acknowledged all data that an exited task sent.
@@ -68,7 +71,11 @@ async fn until_idle<F: Future<Output = Option<Connections>>>(netns: &Path, mut c
     let (mut quiet, mut interval) = (0, POLL_INTERVAL);
     loop {
         let seen = count().await;
-        quiet = if seen.as_ref().is_some_and(|seen| seen.inbound == 0) { quiet + 1 } else { 0 };
+        quiet = if seen.as_ref().is_some_and(|seen| seen.inbound == 0) {
+            quiet + 1
+        } else {
+            0
+        };
         if quiet == IDLE_POLLS {
             return;
         }
@@ -88,7 +95,10 @@ async fn until_idle<F: Future<Output = Option<Connections>>>(netns: &Path, mut c
 /// Removes connections from the end of `open` until the last one is still established.
 async fn without_closed_tail(netns: &Path, mut open: Vec<Connection>) -> Vec<Connection> {
     let check = move || {
-        while open.pop_if(|last| !last.is_established().unwrap_or(false)).is_some() {}
+        while open
+            .pop_if(|last| !last.is_established().unwrap_or(false))
+            .is_some()
+        {}
         Ok(open)
     };
     run_in(netns, check).await.unwrap_or_default()
@@ -114,12 +124,20 @@ pub async fn stop(
         } else {
             let count = async {
                 let (netns, seen) = before?;
-                run_in(netns, move || Ok(seen.recount()?.established.len())).await.ok()
+                run_in(netns, move || Ok(seen.recount()?.established.len()))
+                    .await
+                    .ok()
             };
-            let open = count
-                .await
-                .map(|count| format!(" with {count} open connection{}", if count == 1 { "" } else { "s" }));
-            (stopping.await?, format!("after the grace period{}", open.unwrap_or_default()))
+            let open = count.await.map(|count| {
+                format!(
+                    " with {count} open connection{}",
+                    if count == 1 { "" } else { "s" }
+                )
+            });
+            (
+                stopping.await?,
+                format!("after the grace period{}", open.unwrap_or_default()),
+            )
         };
     Ok((code, (code == Some(KILLED)).then(|| format!("killed {how}"))))
 }
@@ -149,8 +167,14 @@ pub async fn reset_connections(netns: &Path, gateway: Option<IpAddr>, proxied: &
                 proxied.contains(&(address, port)) && REQUEST_PROXY_SOURCE_PORTS.contains(&source);
             Some(address) != gateway && !is_proxied
         };
-        let reset =
-            move || before.recount()?.established.iter().filter(is_direct).try_for_each(Connection::reset);
+        let reset = move || {
+            before
+                .recount()?
+                .established
+                .iter()
+                .filter(is_direct)
+                .try_for_each(Connection::reset)
+        };
         if let Err(error) = run_in(netns, reset).await
             && netns.exists()
         {
@@ -162,7 +186,10 @@ pub async fn reset_connections(netns: &Path, gateway: Option<IpAddr>, proxied: &
 /// Waits up to `FLUSH_TIMEOUT` until the peers have acknowledged all data on the task's closed connections.
 pub async fn flush(runtime: &dyn Runtime, task: &TaskId) {
     let flushed = async {
-        while read_connections(runtime, task).await.is_none_or(|seen| seen.unsent > 0) {
+        while read_connections(runtime, task)
+            .await
+            .is_none_or(|seen| seen.unsent > 0)
+        {
             sleep(FLUSH_POLL_INTERVAL).await;
         }
     };
@@ -190,8 +217,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_wakeup_does_not_reach_the_kill() {
-        let (polled, ()) =
-            tokio::join!(poll_for(KILL_LEAD, sleep(KILL_LEAD * 2)), tokio::time::advance(KILL_LEAD * 3));
+        let (polled, ()) = tokio::join!(
+            poll_for(KILL_LEAD, sleep(KILL_LEAD * 2)),
+            tokio::time::advance(KILL_LEAD * 3)
+        );
         assert_eq!(polled, None);
     }
 }
@@ -209,11 +238,20 @@ mod needs_root {
     async fn drain_scans_tcp_table_once_while_connection_stays_open() {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         for line in ["link set lo up", "address add 192.0.2.1/24 dev lo"] {
-            assert!(std::process::Command::new("ip").args(line.split(' ')).status().unwrap().success());
+            assert!(
+                std::process::Command::new("ip")
+                    .args(line.split(' '))
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         }
         // The client gets the address 192.0.2.1, so the connection counts as inbound.
         let listener = TcpListener::bind("192.0.2.2:80").unwrap();
-        let ends = (TcpStream::connect("192.0.2.2:80").unwrap(), listener.accept().unwrap());
+        let ends = (
+            TcpStream::connect("192.0.2.2:80").unwrap(),
+            listener.accept().unwrap(),
+        );
         let scans = Cell::new(0);
         let mut idle = pin!(until_idle(Path::new("/proc/thread-self/ns/net"), || {
             scans.set(scans.get() + 1);

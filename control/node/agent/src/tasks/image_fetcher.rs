@@ -4,12 +4,12 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mesh_core::id::TaskId;
-use mesh_core::image::source::Accepted;
+use mesh_model::id::TaskId;
+use mesh_model::image::source::Accepted;
 use mesh_rpc::client::wait_for_channel;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{AcceptedCopies, FetchImageRequest, ImageLoginRequest, Piece};
@@ -82,7 +82,10 @@ pub enum FetchError {
 impl FetchError {
     /// Returns whether a download from another source may succeed after this error.
     fn is_sender_error(&self) -> bool {
-        matches!(self, Self::Manager(_) | Self::Stalled { .. } | Self::InvalidImage(_) | Self::Unusable(_))
+        matches!(
+            self,
+            Self::Manager(_) | Self::Stalled { .. } | Self::InvalidImage(_) | Self::Unusable(_)
+        )
     }
 }
 
@@ -101,7 +104,7 @@ pub struct ImageFetcher {
     manager: watch::Receiver<Option<Channel>>,
     /// Locks that are held during downloads, so that concurrent tasks download an image or a base layer only once.
     /// A key is either an image reference, or a source node's ID followed by a layer digest.
-    downloads: std::sync::Mutex<HashMap<String, Weak<Download>>>,
+    downloads: parking_lot::Mutex<HashMap<String, Weak<Download>>>,
     /// Permits that limit the number of concurrent transfers from other nodes.
     from_nodes: Semaphore,
 }
@@ -115,7 +118,13 @@ impl ImageFetcher {
         manager: watch::Receiver<Option<Channel>>,
     ) -> Self {
         let from_nodes = Semaphore::new(MAX_CONCURRENT_IMAGE_FETCHES);
-        Self { images, fetched, manager, downloads: std::sync::Mutex::default(), from_nodes }
+        Self {
+            images,
+            fetched,
+            manager,
+            downloads: parking_lot::Mutex::default(),
+            from_nodes,
+        }
     }
 
     /// Downloads the image of a task that is assigned to this node, unless the image is already present. Fails if no
@@ -161,7 +170,9 @@ impl ImageFetcher {
     /// Downloads the image from the preferred copies, or else from its registry, or else from any copy. Without a `task`,
     /// the registry is not tried.
     async fn download(&self, task: Option<TaskId>, image: &str) -> Result<(), FetchError> {
-        let Some(id) = task else { return self.copy(None, image, Accepted::Any).await };
+        let Some(id) = task else {
+            return self.copy(None, image, Accepted::Any).await;
+        };
         let preferred = Accepted::before_registry(image, self.images.layers().await?.is_some());
         let failed_copy = match self.copy(task, image, preferred).await {
             Err(FetchError::NoSource) => None,
@@ -181,7 +192,10 @@ impl ImageFetcher {
                 done => return done,
             },
         };
-        Err(FetchError::BothFailed { node: Box::new(node), registry })
+        Err(FetchError::BothFailed {
+            node: Box::new(node),
+            registry,
+        })
     }
 
     async fn client(&self) -> Result<ImagesClient<Channel>, FetchError> {
@@ -218,7 +232,12 @@ impl ImageFetcher {
                 Ok(Err(status)) if status.code() == Code::NotFound => break,
                 Ok(response) => response.map_err(FetchError::Manager)?,
             };
-            let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
+            let header = |name| {
+                response
+                    .metadata()
+                    .get(name)
+                    .and_then(|value| value.to_str().ok())
+            };
             let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
             // Declare the guard outside the `if`, so that the layer stays locked until the image has been received.
             let (layer_download, layer_guard);
@@ -232,7 +251,13 @@ impl ImageFetcher {
                 layer_guard = layer_download.lock.try_lock();
                 // Another download may have stored the layer while this request was in flight.
                 if layer_guard.is_err()
-                    || self.images.layers().await?.iter().flatten().any(|stored| stored.to_string() == layer)
+                    || self
+                        .images
+                        .layers()
+                        .await?
+                        .iter()
+                        .flatten()
+                        .any(|stored| stored.to_string() == layer)
                 {
                     tracing::info!(%task, image, layer, "waiting for another download of a shared layer");
                     drop((response, layer_guard));
@@ -256,8 +281,10 @@ impl ImageFetcher {
     async fn receive(&self, archive: Streaming<Piece>, image: &str) -> Result<(), FetchError> {
         let (sender, receiver) = transfer::channel();
         let download = self.shared_download(image);
-        let (sent, taken) =
-            tokio::join!(send(archive, sender, &download.received), self.images.receive(receiver, image));
+        let (sent, taken) = tokio::join!(
+            send(archive, sender, &download.received),
+            self.images.receive(receiver, image)
+        );
         // Check for a transfer error first. A failed transfer also makes the image store fail, so the transfer error is
         // the real cause.
         sent?;
@@ -266,25 +293,40 @@ impl ImageFetcher {
                 Err(FetchError::InvalidImage(error))
             }
             Err(error) => Err(error.into()),
-            Ok(_) => self.images.inspect(image).await.map(drop).map_err(FetchError::Unusable),
+            Ok(_) => self
+                .images
+                .inspect(image)
+                .await
+                .map(drop)
+                .map_err(FetchError::Unusable),
         }
     }
 
     /// Pulls the image from its registry with the credentials of the task's service.
     async fn pull(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
         let mut client = self.client().await?;
-        let result =
-            timeout(MANAGER_TIMEOUT, client.login(ImageLoginRequest { task_id: task.to_string() })).await;
-        let response = result.map_err(|_| FetchError::NoManager)?.map_err(FetchError::Manager)?;
+        let result = timeout(
+            MANAGER_TIMEOUT,
+            client.login(ImageLoginRequest {
+                task_id: task.to_string(),
+            }),
+        )
+        .await;
+        let response = result
+            .map_err(|_| FetchError::NoManager)?
+            .map_err(FetchError::Manager)?;
         tracing::info!(%task, image, "pulling an image from its registry");
         let (steps, _) = mpsc::unbounded_channel();
         let login = Login::from_stored(&response.into_inner().login);
-        self.images.pull(image, login, steps).await.map_err(FetchError::Registry)
+        self.images
+            .pull(image, login, steps)
+            .await
+            .map_err(FetchError::Registry)
     }
 
     /// Returns the state of the downloads with this `key`. See [`Self::downloads`].
     fn shared_download(&self, key: &str) -> Arc<Download> {
-        let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut downloads = self.downloads.lock();
         downloads.retain(|_, download| download.strong_count() > 0);
         let download = downloads.get(key).and_then(Weak::upgrade).unwrap_or_default();
         downloads.insert(key.to_owned(), Arc::downgrade(&download));
@@ -312,11 +354,17 @@ async fn send(archive: Streaming<Piece>, sender: Sender, received: &AtomicU64) -
     };
     let mut parts = pin!(archive.map(|piece| piece.map(count)).peekable());
     let begun = timeout(FIRST_BYTE_TIMEOUT, parts.as_mut().peek()).await;
-    begun.map_err(|_| FetchError::Stalled { after: FIRST_BYTE_TIMEOUT })?;
+    begun.map_err(|_| FetchError::Stalled {
+        after: FIRST_BYTE_TIMEOUT,
+    })?;
     // Forward the image archive to the local image store. Return `Ok` even if the store stops reading early, because
     // the store then reports its own error.
-    sender.forward(&mut parts).await.map(drop).map_err(|cut| match cut {
-        ForwardError::Stalled => FetchError::Stalled { after: PART_TIMEOUT },
-        ForwardError::Lost(status) => FetchError::Manager(status),
-    })
+    sender
+        .forward(&mut parts)
+        .await
+        .map(drop)
+        .map_err(|cut| match cut {
+            ForwardError::Stalled => FetchError::Stalled { after: PART_TIMEOUT },
+            ForwardError::Lost(status) => FetchError::Manager(status),
+        })
 }

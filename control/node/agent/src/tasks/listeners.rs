@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mesh_core::object::{LISTENING_MAX, Startup, Succession};
-use mesh_core::port::Protocol;
+use mesh_model::object::{LISTENING_MAX, Startup, Succession};
+use mesh_model::port::Protocol;
 use mesh_runtime::{netns, sockets};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -30,7 +30,9 @@ pub struct Listening {
 
 impl Interest {
     pub fn startup(&self, ports: &BTreeSet<u16>, age: Duration) -> Startup {
-        self.awaited.as_ref().map_or(Startup::Done, |it| it.startup(ports, age))
+        self.awaited
+            .as_ref()
+            .map_or(Startup::Done, |it| it.startup(ports, age))
     }
 }
 
@@ -46,13 +48,18 @@ pub async fn watch(
     let begun = Instant::now();
     loop {
         let current = interest.borrow_and_update().clone();
-        let mut ports = netns::run_in(&netns, || Ok(reachable_ports())).await.unwrap_or_default();
+        let mut ports = netns::run_in(&netns, || Ok(reachable_ports()))
+            .await
+            .unwrap_or_default();
         if ports.is_empty() || current.is_stopping {
             ports.extend(&known.ports);
         }
         let age = age + begun.elapsed();
         let startup = current.startup(&ports, age);
-        let seen = Listening { ports: ports.into_iter().take(LISTENING_MAX).collect(), startup };
+        let seen = Listening {
+            ports: ports.into_iter().take(LISTENING_MAX).collect(),
+            startup,
+        };
         if seen != known {
             known = seen;
             report(known.clone());
@@ -65,7 +72,10 @@ pub async fn watch(
 
 fn reachable_ports() -> BTreeSet<u16> {
     let listeners = sockets::listeners_of(Protocol::Tcp).into_iter();
-    listeners.filter(|it| !it.address.is_loopback()).map(|it| it.port).collect()
+    listeners
+        .filter(|it| !it.address.is_loopback())
+        .map(|it| it.port)
+        .collect()
 }
 
 fn poll_interval(known: &Listening, age: Duration) -> Duration {

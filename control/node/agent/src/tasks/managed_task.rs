@@ -5,10 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentSet, HeldTask};
-use mesh_core::name::is_sandbox;
-use mesh_core::object::{ContainerStatus, Health, Task, TaskCause, TaskDeparture, TaskState, TaskStatus};
-use mesh_core::time::Timestamp;
+use mesh_model::assignment::{AssignmentSet, HeldTask, ServiceView};
+use mesh_model::label::CLOUD_METADATA;
+use mesh_model::name::is_sandbox;
+use mesh_model::object::{ContainerStatus, Health, Task, TaskCause, TaskDeparture, TaskState, TaskStatus};
+use mesh_model::port::Protocol;
+use mesh_model::time::Timestamp;
 use mesh_policy::Policy;
 use mesh_route::Routing;
 use mesh_rpc::backoff::Backoff;
@@ -26,7 +28,9 @@ use crate::network::facts::LocalTask;
 use crate::saved_state::SavedTask;
 use crate::tasks::drain;
 use crate::tasks::listeners::{Interest, Listening};
-use crate::tasks::state_machine::{DeparturePhase, EndpointPhase, Failure, Process, Report, TaskRun, Wanted};
+use crate::tasks::state_machine::{
+    DeparturePhase, EndpointPhase, Failure, Interruption, KILLED, Process, Report, TaskRun, Wanted,
+};
 use crate::tasks::unassigned::NO_SERVICE;
 
 /// The sysctl with which a task turns IPv6 off.
@@ -47,7 +51,10 @@ pub(crate) struct Shortage {
 
 impl Default for Shortage {
     fn default() -> Self {
-        Self { since: Instant::now(), backoff: SHORTAGE_BACKOFF }
+        Self {
+            since: Instant::now(),
+            backoff: SHORTAGE_BACKOFF,
+        }
     }
 }
 
@@ -124,13 +131,22 @@ impl ManagedTask {
     /// Creates a `ManagedTask`. `saved` describes a task that was either restored from disk or newly assigned. `run` is
     /// the observed state of that task.
     pub fn new(saved: SavedTask, mut run: TaskRun) -> Self {
-        let SavedTask { task, status, dns_client, drains_until, last_policy } = saved;
+        let SavedTask {
+            task,
+            status,
+            dns_client,
+            drains_until,
+            last_policy,
+        } = saved;
         if let Some(container) = status.container.as_ref().filter(|_| run.prepared.is_some()) {
             // A task that is being restarted reports `Starting` even without a health check.
             if container.health != Health::Starting || run.health == Health::Starting {
                 run.health = container.health;
             }
-            run.listening = Listening { ports: container.listening.clone(), startup: container.startup };
+            run.listening = Listening {
+                ports: container.listening.clone(),
+                startup: container.startup,
+            };
             run.health_error.clone_from(&status.err);
         }
         let runs = matches!(run.process, Process::Running { .. });
@@ -198,8 +214,11 @@ impl ManagedTask {
         let (requested, before) = (DeparturePhase::of(departure), self.run.departure);
         // Never go back to an earlier shutdown phase. The exception is `DeparturePhase::None`, which cancels connection
         // draining so that the task stops immediately.
-        self.run.departure =
-            if requested == DeparturePhase::None { requested } else { requested.max(before) };
+        self.run.departure = if requested == DeparturePhase::None {
+            requested
+        } else {
+            requested.max(before)
+        };
         self.drain = departure.map_or(Duration::ZERO, |departure| departure.drain);
         if self.run.departure == DeparturePhase::None {
             self.cancel_drain = None;
@@ -209,7 +228,11 @@ impl ManagedTask {
 
     /// Resets the task's connections once its version is withdrawn, provided that another version can take them.
     pub fn follow_withdrawal(&mut self, set: &AssignmentSet) {
-        let Task { service, spec_version, .. } = self.task;
+        let Task {
+            service,
+            spec_version,
+            ..
+        } = self.task;
         let has_substitute = || {
             set.endpoints
                 .values()
@@ -217,14 +240,24 @@ impl ManagedTask {
         };
         if !set.is_withdrawn(service, spec_version) || self.uses_host_network() {
             self.withdrawal = None;
-        } else if let Some(prepared) =
-            self.run.prepared.as_ref().filter(|_| self.withdrawal.is_none() && has_substitute())
+        } else if let Some(prepared) = self
+            .run
+            .prepared
+            .as_ref()
+            .filter(|_| self.withdrawal.is_none() && has_substitute())
         {
-            let (netns, gateway) =
-                (prepared.netns.clone(), self.task.gateway_endpoint().map(|it| it.address));
+            let (netns, gateway) = (
+                prepared.netns.clone(),
+                self.task.gateway_endpoint().map(|it| it.address),
+            );
             let mut proxied = Vec::new();
             if let Some(view) = set.services.get(&service) {
-                for endpoint in self.task.endpoints.iter().filter(|it| is_proxied(set, view, it.network)) {
+                for endpoint in self
+                    .task
+                    .endpoints
+                    .iter()
+                    .filter(|it| is_proxied(set, view, it.network))
+                {
                     proxied.extend(view.requests.ports.keys().map(|port| (endpoint.address, *port)));
                 }
             }
@@ -245,7 +278,9 @@ impl ManagedTask {
     pub fn begin_drain(&mut self) -> (Duration, oneshot::Receiver<Infallible>) {
         let (cancel_drain, ends) = oneshot::channel();
         self.cancel_drain = Some(cancel_drain);
-        let left = self.drains_until.map_or(Duration::ZERO, |until| until.since(now()));
+        let left = self
+            .drains_until
+            .map_or(Duration::ZERO, |until| until.since(now()));
         // Cap the remaining time at the drain period, in case the system clock was set back.
         (left.min(self.drain), ends)
     }
@@ -253,20 +288,39 @@ impl ManagedTask {
     /// Returns the container status to report. While a task is being restarted, the managers still list it as running,
     /// so only its health can keep it out of the load balancers.
     fn container(&self) -> Option<ContainerStatus> {
-        let container = self.run.container();
+        let container = self.run.container().or_else(|| self.lost_container());
         if self.run.restarts == 0 {
             return container;
         }
-        let container = container
-            .unwrap_or(ContainerStatus { restarts: self.run.restarts, ..ContainerStatus::default() });
-        let health = if self.run.state < self.floor { Health::Starting } else { container.health };
+        let container = container.unwrap_or(ContainerStatus {
+            restarts: self.run.restarts,
+            ..ContainerStatus::default()
+        });
+        let health = if self.run.state < self.floor {
+            Health::Starting
+        } else {
+            container.health
+        };
         Some(ContainerStatus { health, ..container })
+    }
+
+    /// Returns the last known container status of a task that the runtime has lost. Its exit code shows the managers that
+    /// the process may have run, even if they have never seen the task running.
+    fn lost_container(&self) -> Option<ContainerStatus> {
+        (self.run.ended_by == Some(Interruption::Lost)).then(|| ContainerStatus {
+            pid: 0,
+            exit_code: Some(KILLED),
+            ..self.status.container.clone().unwrap_or_default()
+        })
     }
 
     /// Returns the task's summary for a new session, unless the managers do not schedule the task.
     pub fn held(&self) -> Option<HeldTask> {
         let is_stopping = self.run.wanted >= Wanted::Stopped;
-        (!self.is_local()).then(|| HeldTask { is_stopping, ..HeldTask::new(&self.task, &self.status) })
+        (!self.is_local()).then(|| HeldTask {
+            is_stopping,
+            ..HeldTask::new(&self.task, &self.status)
+        })
     }
 
     pub fn report(&mut self, report: Report) {
@@ -281,10 +335,17 @@ impl ManagedTask {
             container: self.container(),
         };
         if let Some(started) = self.started.take_if(|_| report.state >= TaskState::Running) {
-            let failure = Failure { error: self.status.err.clone(), origin: Origin::Node };
+            let failure = Failure {
+                error: self.status.err.clone(),
+                origin: Origin::Node,
+            };
             // Ignore a send error: the caller that was waiting for the task to start may have timed out and dropped the
             // receiver.
-            let _ = started.send(if report.state == TaskState::Running { Ok(()) } else { Err(failure) });
+            let _ = started.send(if report.state == TaskState::Running {
+                Ok(())
+            } else {
+                Err(failure)
+            });
         }
         if self.is_local() && report.state.is_final() {
             self.run.wanted = Wanted::Gone;
@@ -322,9 +383,15 @@ impl ManagedTask {
     /// Returns the IDs of the task's network endpoints. A task without networks has a single endpoint, which is used
     /// only for outgoing traffic.
     pub fn endpoints(&self) -> impl Iterator<Item = u32> + '_ {
-        let egress =
-            self.dns_client.filter(|_| egress::is_needed(&self.task.endpoints)).map(egress::endpoint_id);
-        self.task.endpoints.iter().map(|endpoint| endpoint.id.0).chain(egress)
+        let egress = self
+            .dns_client
+            .filter(|_| egress::is_needed(&self.task.endpoints))
+            .map(egress::endpoint_id);
+        self.task
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.id.0)
+            .chain(egress)
     }
 
     /// Returns whether the task runs in the node's network namespace.
@@ -343,14 +410,22 @@ impl ManagedTask {
         let routed = self.task.gateway_endpoint().map(|endpoint| {
             let service = set.services.get(&self.task.service);
             let routing = service.map(|service| &service.routing);
-            let former =
-                service.map(|it| it.former_targets.tcp_ports(self.task.spec_version)).unwrap_or_default();
-            let ports = self.last_routing.as_ref().or(routing).into_iter().flat_map(|it| it.ports());
+            let former = service
+                .map(|it| it.former_targets.tcp_ports(self.task.spec_version))
+                .unwrap_or_default();
+            let ports = self
+                .last_routing
+                .as_ref()
+                .or(routing)
+                .into_iter()
+                .flat_map(|it| it.ports());
             let ports = ports.map(|port| former.get(&port).copied().unwrap_or(port));
             // Endpoints with the same policy ID share their rules, but each version can have its own ports.
             let owner = self.task.service.bits() ^ u128::from(self.task.spec_version);
             (endpoint.clone(), Policy::of_routes(owner, ports))
         });
+        let service = set.services.get(&self.task.service);
+        let container = &self.task.spec.container;
         Some(LocalTask {
             netns: self.run.prepared.as_ref()?.netns.clone(),
             dns_client: self.dns_client?,
@@ -361,7 +436,11 @@ impl ManagedTask {
             is_failing: self.run.is_failing(),
             has_ended: self.run.process.has_ended(),
             service: Some(self.task.service_name.to_string()).filter(|name| !is_sandbox(name)),
-            policy: set.policies.get(&self.task.service).or(self.last_policy.as_ref()).cloned(),
+            policy: set
+                .policies
+                .get(&self.task.service)
+                .or(self.last_policy.as_ref())
+                .cloned(),
             name: self.task.name(),
             spec_version: self.task.spec_version,
             accepts_ipv6: self
@@ -372,10 +451,22 @@ impl ManagedTask {
                 .sysctls
                 .get(DISABLE_IPV6)
                 .is_none_or(|value| value == "0"),
-            is_translated: set
-                .services
-                .get(&self.task.service)
-                .is_some_and(|service| service.translates_ipv6),
+            is_translated: service.is_some_and(|it| it.translates_ipv6),
+            stack: service.map(|it| it.stack.clone()).unwrap_or_default(),
+            udp_ports: service.and_then(|it| udp_ports(it, self.task.spec_version)),
+            may_use_metadata: container.labels.contains_key(CLOUD_METADATA)
+                && container.label_values().cloud_metadata,
         })
     }
+}
+
+/// Returns the lowest and the highest UDP port on which the tasks of `spec_version` receive the service's published ports.
+fn udp_ports(service: &ServiceView, spec_version: u64) -> Option<(u16, u16)> {
+    let published = service.published.iter().filter(|it| it.protocol == Protocol::Udp);
+    let ports = published.map(|it| {
+        service
+            .former_targets
+            .port(spec_version, Protocol::Udp, it.target.get())
+    });
+    ports.clone().min().zip(ports.max())
 }

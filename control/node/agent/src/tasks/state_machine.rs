@@ -9,7 +9,7 @@
 //! - A task with a health check becomes `Running` only after the check has passed.
 //! - A replacement without a health check becomes `Running` only when its [`Startup`] awaits no required port.
 
-use mesh_core::object::{ContainerStatus, Health, Startup, TaskCause, TaskDeparture, TaskState};
+use mesh_model::object::{ContainerStatus, Health, Startup, TaskCause, TaskDeparture, TaskState};
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::HealthCheck;
 use mesh_runtime::task::{PreparedTask, RunState};
@@ -18,12 +18,6 @@ use crate::tasks::listeners::Listening;
 
 /// Exit code of a process killed by SIGKILL. It is also assumed for a process whose exit code is unknown.
 pub const KILLED: i32 = 137;
-
-/// Status message of a task that was stopped because its host shut down.
-pub const HOST_SHUTDOWN: &str = "host shutdown";
-
-/// Error of a task that has disappeared together with its network namespace.
-pub const LOST: &str = "the task was lost, probably because its node lost power or was reset";
 
 /// A task's desired state, reduced to the cases that the agent distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,8 +97,12 @@ impl DeparturePhase {
     pub fn of(departure: Option<TaskDeparture>) -> Self {
         match departure {
             None => Self::None,
-            Some(TaskDeparture { deregistered: false, .. }) => Self::Deregistering,
-            Some(TaskDeparture { deregistered: true, .. }) => Self::Draining,
+            Some(TaskDeparture {
+                deregistered: false, ..
+            }) => Self::Deregistering,
+            Some(TaskDeparture {
+                deregistered: true, ..
+            }) => Self::Draining,
         }
     }
 }
@@ -136,9 +134,70 @@ pub struct Failure {
     pub origin: Origin,
 }
 
+/// An event outside a task's program that ends the task. The exit status of such a task means nothing, because many
+/// programs exit with status 0 on SIGTERM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Interruption {
+    /// The Docker Engine or the restore of a volume has stopped the task.
+    Runtime,
+    /// The agent kills the task for filling the node's disk.
+    Eviction {
+        /// Message for the task's status.
+        error: String,
+    },
+    /// The task was found ended and without its network namespace, as after a power cut.
+    Lost,
+    /// The agent stops the task because the host is shutting down.
+    HostShutdown,
+}
+
+impl Interruption {
+    /// Returns the final report of an interrupted task. The state `Shutdown` tells the managers that the program has not
+    /// failed. `until_exit` is [`TaskRun::until_exit`].
+    pub fn report(&self, until_exit: bool) -> Report {
+        let shutdown = |message, err: &str, cause| Report {
+            state: TaskState::Shutdown,
+            message,
+            err: err.to_owned(),
+            cause,
+        };
+        match self {
+            Self::Runtime => shutdown(
+                "stopped by the Docker Engine or for the restore of a volume",
+                "",
+                Some(TaskCause::Exited),
+            ),
+            Self::Eviction { error } if until_exit => shutdown("started", error, None),
+            Self::Eviction { error } => Report {
+                state: TaskState::Failed,
+                ..shutdown("started", error, None)
+            },
+            Self::Lost => shutdown(
+                "lost",
+                "the task was lost, probably because its node lost power or was reset",
+                Some(TaskCause::Exited),
+            ),
+            Self::HostShutdown => shutdown("host shutdown", "", None),
+        }
+    }
+
+    /// Returns the rank that decides which of two interruptions of one task is reported. The higher rank wins.
+    fn precedence(&self) -> u8 {
+        match self {
+            Self::Runtime => 0,
+            Self::Eviction { .. } => 1,
+            Self::Lost => 2,
+            Self::HostShutdown => 3,
+        }
+    }
+}
+
 /// The desired and observed state of a task, which is the input to [`next`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the flags are independent of each other"
+)]
 pub struct TaskRun {
     /// The task's desired state.
     pub wanted: Wanted,
@@ -155,12 +214,12 @@ pub struct TaskRun {
     /// field to report that the process has exited and that the exit code is not known yet.
     pub health_error: String,
     pub listening: Listening,
-    /// The message that reports a forced kill, or an empty string.
-    pub stop_error: String,
+    /// The message that reports a kill at the end of the grace period, if there was one.
+    pub stop_error: Option<String>,
     /// Whether the process was killed for exceeding its memory limit.
     pub out_of_memory: bool,
-    /// The error to report if the process was killed for filling the node's disk.
-    pub eviction: Option<String>,
+    /// The event outside the task's program that ends the task, if any. [`Self::interrupt`] sets it.
+    pub ended_by: Option<Interruption>,
     /// Desired state of the task's endpoints.
     pub endpoint_phase: EndpointPhase,
     /// Whether the agent has finished applying `endpoint_phase` to the node's network. For `Draining` and `Detached`, a
@@ -178,17 +237,10 @@ pub struct TaskRun {
     pub failure: Option<Failure>,
     /// Whether the task has been removed from the runtime.
     pub removed: bool,
-    /// Whether the task is being stopped because the host is shutting down.
-    pub host_shutdown: bool,
-    /// Whether the task was found ended and without its network namespace, as after a reboot. Its exit status then means
-    /// nothing, because many programs exit with status 0 on SIGTERM.
-    pub is_lost: bool,
     /// Number of restarts without a manager.
     pub restarts: u32,
-    /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
+    /// Whether the task has the label [`UNTIL_EXIT`](mesh_model::label::UNTIL_EXIT).
     pub until_exit: bool,
-    /// Whether the Docker Engine or the restore of a volume has stopped the task, so that its exit status means nothing.
-    pub interrupted: bool,
 }
 
 /// The next action for a task.
@@ -229,9 +281,9 @@ impl TaskRun {
             health: Health::None,
             health_error: String::new(),
             listening: Listening::default(),
-            stop_error: String::new(),
+            stop_error: None,
             out_of_memory: false,
-            eviction: None,
+            ended_by: None,
             endpoint_phase: EndpointPhase::Detached,
             settled: true,
             departure: DeparturePhase::None,
@@ -239,12 +291,15 @@ impl TaskRun {
             busy: None,
             failure: None,
             removed: false,
-            host_shutdown: false,
-            is_lost: false,
             restarts: 0,
             until_exit: false,
-            interrupted: false,
         }
+    }
+
+    /// Records `interruption`, unless an interruption with a higher precedence has been recorded.
+    pub fn interrupt(&mut self, interruption: Interruption) {
+        let earlier = self.ended_by.take().into_iter();
+        self.ended_by = earlier.chain([interruption]).max_by_key(Interruption::precedence);
     }
 
     /// Records that the task's process has ended and that its exit code is not known yet. Also sets `health_error` to a
@@ -259,7 +314,10 @@ impl TaskRun {
     /// Restores a task after a daemon restart. `state` is the task's last known state, and `found` is the runtime's
     /// record of the task, if there is one.
     pub fn adopted(wanted: Wanted, state: TaskState, found: Option<(PreparedTask, RunState)>) -> Self {
-        let mut run = Self { state, ..Self::new(wanted) };
+        let mut run = Self {
+            state,
+            ..Self::new(wanted)
+        };
         let started = state >= TaskState::Starting;
         if let Some((prepared, process)) = found {
             run.set_prepared(prepared);
@@ -276,14 +334,18 @@ impl TaskRun {
         } else if started {
             run.process = Process::Exited { code: KILLED };
             run.removed = true;
-            run.is_lost = true;
+            run.interrupt(Interruption::Lost);
         }
         run
     }
 
     /// Records that the task has been prepared, and initializes its health status.
     pub fn set_prepared(&mut self, prepared: PreparedTask) {
-        self.health = if prepared.health.is_some() { Health::Starting } else { Health::None };
+        self.health = if prepared.health.is_some() {
+            Health::Starting
+        } else {
+            Health::None
+        };
         self.prepared = Some(prepared);
     }
 
@@ -292,7 +354,11 @@ impl TaskRun {
     pub fn check(&self) -> Option<&HealthCheck> {
         let runs = matches!(self.process, Process::Running { .. }) && !is_final(self.state);
         let matters = self.wanted < Wanted::Stopped && self.health != Health::Unhealthy;
-        self.prepared.as_ref()?.health.as_ref().filter(|_| runs && matters)
+        self.prepared
+            .as_ref()?
+            .health
+            .as_ref()
+            .filter(|_| runs && matters)
     }
 
     /// Returns whether the task may receive new flows, based only on this node's state. Returns `false` as soon as one
@@ -321,7 +387,11 @@ impl TaskRun {
 
     /// Returns the container status to report, or `None` if the task has not been prepared.
     pub fn container(&self) -> Option<ContainerStatus> {
-        let PreparedTask { container_id, local_data, .. } = self.prepared.as_ref()?;
+        let PreparedTask {
+            container_id,
+            local_data,
+            ..
+        } = self.prepared.as_ref()?;
         let (pid, exit_code) = match self.process {
             Process::None | Process::Gone => (0, None),
             Process::Running { pid } => (pid, None),
@@ -329,7 +399,7 @@ impl TaskRun {
         };
         let health = match self.process {
             Process::Gone => Health::Failing,
-            Process::Running { .. } if self.host_shutdown => Health::Stopping,
+            Process::Running { .. } if self.ended_by == Some(Interruption::HostShutdown) => Health::Stopping,
             _ => self.health,
         };
         Some(ContainerStatus {
@@ -392,7 +462,12 @@ pub fn next(run: &TaskRun) -> Step {
 }
 
 fn report(state: TaskState, message: &'static str, err: String) -> Step {
-    Step::Report(Report { state, message, err, cause: None })
+    Step::Report(Report {
+        state,
+        message,
+        err,
+        cause: None,
+    })
 }
 
 fn report_state(state: TaskState, message: &'static str) -> Step {
@@ -405,7 +480,11 @@ fn prepare_and_attach(run: &TaskRun) -> Option<Step> {
     if run.process.has_ended() {
         None
     } else if run.prepared.is_none() {
-        Some(if run.awaits_secrets_and_configs { Step::Wait } else { Step::Run(Operation::Prepare) })
+        Some(if run.awaits_secrets_and_configs {
+            Step::Wait
+        } else {
+            Step::Run(Operation::Prepare)
+        })
     } else {
         ensure_endpoint_phase(run, EndpointPhase::Attached)
     }
@@ -425,7 +504,11 @@ fn ensure_endpoint_phase(run: &TaskRun, endpoint_phase: EndpointPhase) -> Option
 }
 
 fn wait_for_start(run: &TaskRun) -> Step {
-    if run.wanted == Wanted::Running { report_state(TaskState::Starting, "starting") } else { Step::Wait }
+    if run.wanted == Wanted::Running {
+        report_state(TaskState::Starting, "starting")
+    } else {
+        Step::Wait
+    }
 }
 
 fn start(run: &TaskRun) -> Step {
@@ -446,33 +529,19 @@ fn watch(run: &TaskRun) -> Step {
     }
 }
 
-/// Returns the final report for a process that exited by itself or was stopped for being unhealthy.
+/// Returns the final report for a process that has ended although the managers did not request that.
 fn ended(run: &TaskRun, code: i32) -> Step {
-    if run.host_shutdown {
-        return report_state(TaskState::Shutdown, HOST_SHUTDOWN);
-    }
-    if run.is_lost {
-        let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
-        return Step::Report(Report {
-            state,
-            message: "lost",
-            err: LOST.to_owned(),
-            cause: Some(TaskCause::Exited),
-        });
-    }
-    if let Some(error) = run.eviction.as_ref().filter(|_| code == KILLED) {
-        let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
-        return report(state, "started", error.clone());
+    let interruption = run.ended_by.as_ref().filter(|interruption| match interruption {
+        // The process may have exited by itself before the signal arrived.
+        Interruption::Eviction { .. } => code == KILLED,
+        // The runtime also sees an interruption when the agent itself stops a defective task.
+        Interruption::Runtime => run.defect().is_none(),
+        Interruption::Lost | Interruption::HostShutdown => true,
+    });
+    if let Some(interruption) = interruption {
+        return Step::Report(interruption.report(run.until_exit));
     }
     let err = match (code, run.defect()) {
-        (_, None) if run.interrupted => {
-            return Step::Report(Report {
-                state: TaskState::Shutdown,
-                message: "stopped by the Docker Engine or for the restore of a volume",
-                err: String::new(),
-                cause: Some(TaskCause::Exited),
-            });
-        }
         (0, None) => return report_state(TaskState::Complete, "finished"),
         (0, Some(why)) => format!("task: {why}"),
         (_, None) if run.out_of_memory => {
@@ -481,8 +550,17 @@ fn ended(run: &TaskRun, code: i32) -> Step {
         (_, None) => format!("task: non-zero exit ({code})"),
         (_, Some(why)) => format!("task: non-zero exit ({code}): {why}"),
     };
-    let cause = if run.health == Health::Unhealthy { TaskCause::Unhealthy } else { TaskCause::Exited };
-    Step::Report(Report { state: TaskState::Failed, message: "started", err, cause: Some(cause) })
+    let cause = if run.health == Health::Unhealthy {
+        TaskCause::Unhealthy
+    } else {
+        TaskCause::Exited
+    };
+    Step::Report(Report {
+        state: TaskState::Failed,
+        message: "started",
+        err,
+        cause: Some(cause),
+    })
 }
 
 /// Returns the next step of a graceful shutdown. The task keeps serving until the other nodes have removed it from
@@ -496,15 +574,26 @@ fn shut_down(run: &TaskRun) -> Step {
         }
         Process::Gone | Process::Exited { .. } if has_to_flush(run) => Step::Run(Operation::Flush),
         Process::None | Process::Gone | Process::Exited { .. } => {
-            let message = if run.host_shutdown { HOST_SHUTDOWN } else { "shutdown" };
-            let cause = (!run.stop_error.is_empty()).then_some(TaskCause::Killed);
-            Step::Report(Report { state: TaskState::Shutdown, message, err: run.stop_error.clone(), cause })
+            let message = match &run.ended_by {
+                Some(shutdown @ Interruption::HostShutdown) => shutdown.report(run.until_exit).message,
+                _ => "shutdown",
+            };
+            Step::Report(Report {
+                state: TaskState::Shutdown,
+                message,
+                err: run.stop_error.clone().unwrap_or_default(),
+                cause: run.stop_error.is_some().then_some(TaskCause::Killed),
+            })
         }
     }
 }
 
 fn stop(run: &TaskRun) -> Step {
-    Step::Run(if run.departure == DeparturePhase::Draining { Operation::Drain } else { Operation::Stop })
+    Step::Run(if run.departure == DeparturePhase::Draining {
+        Operation::Drain
+    } else {
+        Operation::Stop
+    })
 }
 
 /// Returns whether the task's process has exited but may have left unacknowledged TCP data. The kernel can retransmit

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mesh_core::id::{ServiceId, TaskId};
-use mesh_core::name::NameError;
-use mesh_core::object::{Meta, Task, TaskState, TaskStatus};
-use mesh_core::spec::TaskSpec;
-use mesh_core::time::Timestamp;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::name::NameError;
+use mesh_model::object::{Meta, Task, TaskState, TaskStatus};
+use mesh_model::spec::TaskSpec;
+use mesh_model::time::Timestamp;
 use mesh_rpc::clock::now;
 
 /// Placeholder service ID for tasks that the managers did not assign.
@@ -49,6 +49,7 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         stamps: [].into(),
         inherited: None,
         succession: None,
-        restart_labels: mesh_core::object::RestartLabels::default(),
+        restart_labels: mesh_model::object::RestartLabels::default(),
+        survey: None,
     })
 }

@@ -76,7 +76,11 @@ fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>)
     append_xattrs(archive, entry)?;
     // Do not prefix paths with `./`. The tar crate would keep the prefix only on long paths, and that mismatch makes
     // GNU tar set a directory's modification time before it has extracted all of the directory's files.
-    let path = if entry.path.is_empty() { Path::new(".") } else { as_path(&entry.path) };
+    let path = if entry.path.is_empty() {
+        Path::new(".")
+    } else {
+        as_path(&entry.path)
+    };
     match (&entry.kind, file) {
         (EntryKind::Symlink(target) | EntryKind::HardLink(target), _) => {
             return archive.append_link(&mut header, path, as_path(target));
@@ -96,10 +100,23 @@ fn append_xattrs(archive: &mut Builder<impl Write>, entry: &Entry) -> io::Result
     let mut records = Vec::new();
     for (name, value) in &entry.xattrs {
         let name = substitute(name, ESCAPES);
-        let rest = [" ".as_bytes(), XATTR_PREFIX.as_bytes(), &name, b"=", value.as_slice(), b"\n"].concat();
+        let rest = [
+            " ".as_bytes(),
+            XATTR_PREFIX.as_bytes(),
+            &name,
+            b"=",
+            value.as_slice(),
+            b"\n",
+        ]
+        .concat();
         // The length of a record includes its own digits.
         let with_digits_of = |length: usize| rest.len() + length.to_string().len();
-        records.extend(with_digits_of(with_digits_of(rest.len())).to_string().bytes().chain(rest));
+        records.extend(
+            with_digits_of(with_digits_of(rest.len()))
+                .to_string()
+                .bytes()
+                .chain(rest),
+        );
     }
     if records.is_empty() {
         return Ok(());
@@ -134,8 +151,12 @@ fn append_file(
     let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
     header.set_size(stored);
     // The map of a sparse file ends with an empty extent at the end of the file.
-    let mut map =
-        extents.iter().cloned().chain(std::iter::once(size..size)).filter(|_| stored < size).peekable();
+    let mut map = extents
+        .iter()
+        .cloned()
+        .chain(std::iter::once(size..size))
+        .filter(|_| stored < size)
+        .peekable();
     if stored < size {
         header.set_entry_type(EntryType::GNUSparse);
         let gnu = header.as_gnu_mut().ok_or_else(|| invalid("not a GNU header"))?;
@@ -154,7 +175,11 @@ fn append_file(
     for extent in &extents {
         each_block(file, extent.clone(), |_, data| to.write_all(&data))?;
     }
-    io::copy(&mut io::repeat(0).take(stored.next_multiple_of(TAR_BLOCK) - stored), to).map(drop)
+    io::copy(
+        &mut io::repeat(0).take(stored.next_multiple_of(TAR_BLOCK) - stored),
+        to,
+    )
+    .map(drop)
 }
 
 fn fill_map(slots: &mut [GnuSparseHeader], extents: &mut impl Iterator<Item = Range<u64>>) {
@@ -170,12 +195,19 @@ fn fill_map(slots: &mut [GnuSparseHeader], extents: &mut impl Iterator<Item = Ra
 /// Fails if the archive is truncated or corrupt, if a path leads out of `top`, or if a file cannot be written.
 pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
     let (headers, from, mut is_announced) = (RefCell::new(None), Hashed::new(from), false);
-    let (mut writer, mut archive) =
-        (Writer::open(top)?, Archive::new(ArchiveInput { from, headers: &headers }));
+    let (mut writer, mut archive) = (
+        Writer::open(top)?,
+        Archive::new(ArchiveInput {
+            from,
+            headers: &headers,
+        }),
+    );
     let (mut entries, mut buffer) = (archive.entries()?, Vec::new());
     loop {
         headers.replace(Some(Vec::new()));
-        let Some(mut stored) = entries.next().transpose()? else { break };
+        let Some(mut stored) = entries.next().transpose()? else {
+            break;
+        };
         let Some(entry) = read_entry(&stored, &headers.take().unwrap_or_default())? else {
             buffer.clear();
             (&mut stored).take(TAR_BLOCK).read_to_end(&mut buffer)?;
@@ -183,18 +215,29 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
             io::copy(&mut stored, &mut io::sink())?;
             continue;
         };
-        let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
+        let size = if let EntryKind::File(size) = entry.kind {
+            size
+        } else {
+            0
+        };
         writer.put(entry, false)?;
         if stored.header().entry_type() == EntryType::GNUSparse {
             // Only `unpack` skips the holes. Reading the entry would produce all their zeros.
-            let cause =
-                |error: io::Error| error.source().map(ToString::to_string).map_or(error, io::Error::other);
+            let cause = |error: io::Error| {
+                error
+                    .source()
+                    .map(ToString::to_string)
+                    .map_or(error, io::Error::other)
+            };
             writer.replace_file(|at| stored.unpack(at).map(drop).map_err(cause))?;
             continue;
         }
         let mut offset = 0;
         while offset < size {
-            buffer.resize(usize::try_from(size - offset).unwrap_or(usize::MAX).min(64 << 10), 0);
+            buffer.resize(
+                usize::try_from(size - offset).unwrap_or(usize::MAX).min(64 << 10),
+                0,
+            );
             stored.read_exact(&mut buffer)?;
             writer.write(offset, &buffer)?;
             offset += buffer.len() as u64;
@@ -215,10 +258,14 @@ fn read_entry(stored: &tar::Entry<'_, impl Read>, headers: &[u8]) -> io::Result<
     let path = long_name(headers, EntryType::GNULongName, "path")?.map_or(header.path_bytes(), Cow::from);
     let target = || {
         let long = long_name(headers, EntryType::GNULongLink, "linkpath")?.map(Cow::from);
-        long.or(header.link_name_bytes()).ok_or_else(|| invalid("a link has no target"))
+        long.or(header.link_name_bytes())
+            .ok_or_else(|| invalid("a link has no target"))
     };
     let device = || {
-        let number = makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
+        let number = makedev(
+            header.device_major()?.unwrap_or(0),
+            header.device_minor()?.unwrap_or(0),
+        );
         io::Result::Ok(EntryKind::Special(number))
     };
     let (kind, file_type) = match header.entry_type() {
@@ -246,8 +293,9 @@ fn read_entry(stored: &tar::Entry<'_, impl Read>, headers: &[u8]) -> io::Result<
 
 /// Removes a leading `/` or `./` from a path.
 fn relative(path: &[u8]) -> ByteVec {
-    let parts =
-        as_path(path).components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    let parts = as_path(path)
+        .components()
+        .filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     as_bytes(&parts.collect::<PathBuf>())
 }
 
@@ -257,7 +305,9 @@ fn read_xattrs(headers: &[u8]) -> io::Result<Vec<(ByteVec, ByteVec)>> {
     let mut xattrs = Vec::new();
     for (key, value) in pax_records(headers)? {
         if key.starts_with(b"GNU.sparse.") {
-            return Err(invalid("PAX sparse files are not supported; create the archive without --sparse"));
+            return Err(invalid(
+                "PAX sparse files are not supported; create the archive without --sparse",
+            ));
         }
         let name = key.strip_prefix(XATTR_PREFIX.as_bytes());
         let name = name.map(|name| substitute(name, ESCAPES.map(|(plain, escaped)| (escaped, plain))));

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::reader::BLOCK_SIZE;
 use super::stamp::Stamp;
@@ -26,7 +27,7 @@ pub(super) struct Known {
 
 impl Digests {
     pub(super) fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -47,7 +48,10 @@ impl Known {
     }
 
     pub fn get(&self, inode: u64, block: &Range<u64>) -> Option<BlockDigest> {
-        self.blocks.get(&(inode, block.start)).filter(|(end, _)| *end == block.end).map(|(_, digest)| *digest)
+        self.blocks
+            .get(&(inode, block.start))
+            .filter(|(end, _)| *end == block.end)
+            .map(|(_, digest)| *digest)
     }
 
     pub fn insert(&mut self, inode: u64, block: &Range<u64>, digest: BlockDigest) {
@@ -59,6 +63,8 @@ impl Known {
     /// Forgets the digests of the blocks that overlap `range`.
     pub fn forget(&mut self, inode: u64, range: &Range<u64>) {
         let candidates = (inode, range.start.saturating_sub(BLOCK_SIZE))..(inode, range.end);
-        self.blocks.extract_if(candidates, |_, (end, _)| *end > range.start).for_each(drop);
+        self.blocks
+            .extract_if(candidates, |_, (end, _)| *end > range.start)
+            .for_each(drop);
     }
 }

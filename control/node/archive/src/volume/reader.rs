@@ -62,7 +62,10 @@ impl Walker<'_, '_> {
     fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<Option<Descent>> {
         self.long_paths += path.as_os_str().len().saturating_sub(LONG_PATH);
         if self.long_paths > LONG_PATHS_MAX {
-            return Err(with_path(path, &io::Error::other("too many files have very long paths")));
+            return Err(with_path(
+                path,
+                &io::Error::other("too many files have very long paths"),
+            ));
         }
         let (entry, opened) = match check_length(path).and_then(|()| self.read(&path_in(parent, name), path))
         {
@@ -89,8 +92,11 @@ impl Walker<'_, '_> {
         if found.is_dir() || found.is_file() {
             // Open with `O_PATH` first and check the type again. The task may have replaced the file with a device, and
             // opening a device normally can have side effects.
-            let handle =
-                File::from(open(at, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+            let handle = File::from(open(
+                at,
+                OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?);
             found = handle.metadata()?;
             if found.is_dir() || found.is_file() {
                 let handle = OwnedFd::from(handle);
@@ -100,9 +106,21 @@ impl Walker<'_, '_> {
         let xattrs = self.xattrs(at)?;
         let kind = self.kind(at, path, &found)?;
         let opened = opened.filter(|_| !matches!(kind, EntryKind::HardLink(_)));
-        let (owner, modified) =
-            ((found.uid(), found.gid()), (found.mtime(), found.mtime_nsec().try_into().unwrap_or(0)));
-        Ok((Entry { path: as_bytes(path), kind, mode: found.mode(), owner, modified, xattrs }, opened))
+        let (owner, modified) = (
+            (found.uid(), found.gid()),
+            (found.mtime(), found.mtime_nsec().try_into().unwrap_or(0)),
+        );
+        Ok((
+            Entry {
+                path: as_bytes(path),
+                kind,
+                mode: found.mode(),
+                owner,
+                modified,
+                xattrs,
+            },
+            opened,
+        ))
     }
 
     fn open(&mut self, at: &Path) -> io::Result<File> {
@@ -129,7 +147,10 @@ impl Walker<'_, '_> {
             EntryKind::Special(found.rdev())
         };
         if found.nlink() > 1 {
-            let first = self.links.entry((found.dev(), found.ino())).or_insert_with(|| path.to_owned());
+            let first = self
+                .links
+                .entry((found.dev(), found.ino()))
+                .or_insert_with(|| path.to_owned());
             if first != path {
                 return Ok(EntryKind::HardLink(as_bytes(first)));
             }
@@ -158,7 +179,10 @@ pub fn xattr_names(at: &Path) -> io::Result<Vec<Vec<u8>>> {
         listed => listed?,
     };
     let names = list[..length].split(|byte| *byte == 0);
-    Ok(names.filter(|name| !name.is_empty() && *name != SELINUX_LABEL).map(<[u8]>::to_vec).collect())
+    Ok(names
+        .filter(|name| !name.is_empty() && *name != SELINUX_LABEL)
+        .map(<[u8]>::to_vec)
+        .collect())
 }
 
 /// Returns the byte ranges below `size` that are not holes, in order.

@@ -26,7 +26,10 @@ pub struct Hashed<T> {
 
 impl<T> Hashed<T> {
     pub fn new(inner: T) -> Self {
-        Self { inner, hash: Sha256::new() }
+        Self {
+            inner,
+            hash: Sha256::new(),
+        }
     }
 
     fn trailer(&self) -> Vec<u8> {
@@ -38,7 +41,9 @@ impl<T> Hashed<T> {
 
 impl<W: Write> Write for Hashed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.inner.write(bytes).inspect(|length| self.hash.update(&bytes[..*length]))
+        self.inner
+            .write(bytes)
+            .inspect(|length| self.hash.update(&bytes[..*length]))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -48,7 +53,9 @@ impl<W: Write> Write for Hashed<W> {
 
 impl<R: Read> Read for Hashed<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.inner.read(buffer).inspect(|length| self.hash.update(&buffer[..*length]))
+        self.inner
+            .read(buffer)
+            .inspect(|length| self.hash.update(&buffer[..*length]))
     }
 }
 
@@ -83,11 +90,15 @@ pub fn verify(mut from: Hashed<impl Read>, is_announced: bool) -> io::Result<boo
     let has_digest = rest[start..].starts_with(&expected);
     let padding = if has_digest { &rest[start + BLOCK..] } else { &rest };
     if is_announced && !has_digest {
-        Err(invalid("the archive is corrupt or truncated: its digest is missing or does not match"))
+        Err(invalid(
+            "the archive is corrupt or truncated: its digest is missing or does not match",
+        ))
     } else if padding.iter().any(|byte| *byte != 0) {
         Err(invalid("the archive is corrupt: data follows its end marker"))
     } else if is_too_long {
-        Err(invalid("the archive ends with more zeros than tar writes, so its end may have been overwritten"))
+        Err(invalid(
+            "the archive ends with more zeros than tar writes, so its end may have been overwritten",
+        ))
     } else {
         Ok(has_digest)
     }

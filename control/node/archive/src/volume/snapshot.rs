@@ -23,7 +23,11 @@ pub struct Snapshot {
 impl Snapshot {
     /// Prepares to copy the tree at `source` into the empty directory `copy`.
     pub fn new(source: &Path, copy: &Path) -> Self {
-        Self { source: source.to_owned(), copy: copy.to_owned(), copied: HashMap::new() }
+        Self {
+            source: source.to_owned(),
+            copy: copy.to_owned(),
+            copied: HashMap::new(),
+        }
     }
 
     /// Makes the copy equal to the source. With a `baseline`, the next update skips the files that have not changed.
@@ -68,7 +72,10 @@ fn copy_data(
     check: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
     let mut end = 0;
-    for extent in extents(file, size)?.into_iter().chain(std::iter::once(size..size)) {
+    for extent in extents(file, size)?
+        .into_iter()
+        .chain(std::iter::once(size..size))
+    {
         if keeps_data && extent.start > end {
             writer.punch_hole(end, extent.start - end)?;
         }
@@ -76,7 +83,11 @@ fn copy_data(
         each_block(file, extent, |offset, data| {
             check()?;
             // Comparing is faster than writing, because the kernel throttles writers to the speed of the disk.
-            if keeps_data && writer.contains(offset, &data)? { Ok(()) } else { writer.write(offset, &data) }
+            if keeps_data && writer.contains(offset, &data)? {
+                Ok(())
+            } else {
+                writer.write(offset, &data)
+            }
         })?;
     }
     Ok(())

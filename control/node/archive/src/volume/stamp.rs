@@ -39,11 +39,19 @@ impl Stamp {
     pub fn of(file: &File) -> io::Result<Self> {
         let found = file.metadata()?;
         let changed = (found.ctime(), found.ctime_nsec());
-        Ok(Self { device: found.dev(), inode: found.ino(), size: found.len(), changed })
+        Ok(Self {
+            device: found.dev(),
+            inode: found.ino(),
+            size: found.len(),
+            changed,
+        })
     }
 
     fn was_settled_at(&self, time: SystemTime) -> bool {
-        let limit = time.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(SETTLE_TIME);
+        let limit = time
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .saturating_sub(SETTLE_TIME);
         self.changed < (limit.as_secs().cast_signed(), limit.subsec_nanos().into())
     }
 }
@@ -60,9 +68,14 @@ impl Baseline {
     /// Syncs the file system of `top`. Returns `None` if that fails or if the file system's timestamps are unreliable.
     pub fn establish(top: &Path) -> Option<Self> {
         let (top, synced_at) = (File::open(top).ok()?, SystemTime::now());
-        TRUSTED_FILE_SYSTEMS.contains(&fstatfs(&top).ok()?.f_type.into()).then_some(())?;
+        TRUSTED_FILE_SYSTEMS
+            .contains(&fstatfs(&top).ok()?.f_type.into())
+            .then_some(())?;
         syncfs(&top).ok()?;
-        Some(Self { device: top.metadata().ok()?.dev(), synced_at })
+        Some(Self {
+            device: top.metadata().ok()?.dev(),
+            synced_at,
+        })
     }
 
     /// Returns whether every later change of `file` will change its `stamp`. Call this before reading the file.

@@ -62,7 +62,11 @@ enum TreeChange {
 
 fn send(to: &mut impl Write, record: &impl Encode<()>) -> io::Result<()> {
     let bytes = mesh_encoding::encode(record);
-    to.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_be_bytes())?;
+    to.write_all(
+        &u32::try_from(bytes.len())
+            .map_err(io::Error::other)?
+            .to_be_bytes(),
+    )?;
     to.write_all(&bytes)
 }
 
@@ -89,7 +93,9 @@ pub fn write_signatures(target: &Path, digests: &Digests, mut to: impl Write) ->
         // Never update a file with several hard links in place, because that would also change it under its other
         // paths.
         let file = file.filter(|file| file.metadata().is_ok_and(|found| found.nlink() == 1));
-        let Some(file) = file else { return send(&mut to, &Signature::Path(entry.path, false)) };
+        let Some(file) = file else {
+            return send(&mut to, &Signature::Path(entry.path, false));
+        };
         let stamp = Stamp::of(file)?;
         digests.lock().validate(stamp);
         send(&mut to, &Signature::Path(entry.path, true))?;
@@ -116,12 +122,24 @@ pub fn write_changes(
     to: impl Write,
     mut progress: impl FnMut(u64),
 ) -> io::Result<()> {
-    let mut differ = Differ { next: receive(&mut signatures)?, signatures, to, digests, baseline };
+    let mut differ = Differ {
+        next: receive(&mut signatures)?,
+        signatures,
+        to,
+        digests,
+        baseline,
+    };
     walk(source, &mut |entry, file| {
         let keeps_data = differ.skip_to(Some(as_path(&entry.path)))? && file.is_some();
-        let size = if let EntryKind::File(size) = entry.kind { size } else { 0 };
+        let size = if let EntryKind::File(size) = entry.kind {
+            size
+        } else {
+            0
+        };
         send(&mut differ.to, &TreeChange::Put(entry, keeps_data))?;
-        file.map_or(Ok(()), |file| differ.compare(file, size, keeps_data, &mut progress))
+        file.map_or(Ok(()), |file| {
+            differ.compare(file, size, keeps_data, &mut progress)
+        })
     })?;
     differ.skip_to(None)?;
     send(&mut differ.to, &TreeChange::End)?;
@@ -183,8 +201,13 @@ impl<R: Read, W: Write> Differ<'_, R, W> {
     ) -> io::Result<()> {
         let (stamp, mut end) = (Stamp::of(file)?, 0);
         self.digests.lock().validate(stamp);
-        let is_covered = self.baseline.is_some_and(|baseline| baseline.covers(file, &stamp));
-        for extent in extents(file, size)?.into_iter().chain(std::iter::once(size..size)) {
+        let is_covered = self
+            .baseline
+            .is_some_and(|baseline| baseline.covers(file, &stamp));
+        for extent in extents(file, size)?
+            .into_iter()
+            .chain(std::iter::once(size..size))
+        {
             if keeps_data && extent.start > end {
                 send(&mut self.to, &TreeChange::PunchHole(end, extent.start - end))?;
             }
@@ -228,7 +251,9 @@ pub fn apply_changes(target: &Path, digests: &Digests, mut changes: impl Read) -
         // Update a file's digests only at its end. Until then, `write_signatures` may be reading the file.
         if !matches!(change, TreeChange::Write(..) | TreeChange::PunchHole(..)) {
             let written = std::mem::take(&mut written);
-            writer.close_file()?.map_or(Ok(()), |file| remember(digests, &file, written))?;
+            writer
+                .close_file()?
+                .map_or(Ok(()), |file| remember(digests, &file, written))?;
         } else if written.len() > REMEMBERED_MAX {
             written = vec![WHOLE_FILE];
         }

@@ -33,7 +33,11 @@ pub struct Writer {
 impl Writer {
     pub fn open(top: &Path) -> io::Result<Self> {
         let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Self { top, file: None, directory_times: BTreeMap::new() })
+        Ok(Self {
+            top,
+            file: None,
+            directory_times: BTreeMap::new(),
+        })
     }
 
     /// Creates the file that `entry` describes, and any missing parent directories. An existing file at that path is
@@ -42,7 +46,8 @@ impl Writer {
     pub fn put(&mut self, entry: Entry, keeps_data: bool) -> io::Result<()> {
         self.close_file()?;
         let path = as_path(&entry.path).to_owned();
-        self.create(&path, entry, keeps_data).map_err(|error| with_path(&path, &error))
+        self.create(&path, entry, keeps_data)
+            .map_err(|error| with_path(&path, &error))
     }
 
     fn create(&mut self, path: &Path, entry: Entry, keeps_data: bool) -> io::Result<()> {
@@ -67,7 +72,11 @@ impl Writer {
                 self.directory_times.insert(path.to_owned(), entry.modified);
             }
             EntryKind::File(size) => {
-                let file = File::options().read(true).write(true).create_new(!is_kept).open(&at)?;
+                let file = File::options()
+                    .read(true)
+                    .write(true)
+                    .create_new(!is_kept)
+                    .open(&at)?;
                 file.set_len(*size)?;
                 self.file = Some((file, entry));
                 return Ok(());
@@ -78,7 +87,13 @@ impl Writer {
                 return fs::hard_link(target, &at);
             }
             EntryKind::Special(device) => {
-                mknodat(CWD, &at, FileType::from_raw_mode(entry.mode), Mode::empty(), *device)?;
+                mknodat(
+                    CWD,
+                    &at,
+                    FileType::from_raw_mode(entry.mode),
+                    Mode::empty(),
+                    *device,
+                )?;
             }
         }
         set_attributes(&at, &entry)
@@ -91,7 +106,10 @@ impl Writer {
 
     /// Lets `create` replace the regular file from the last call to `put` with another regular file at the given path.
     pub fn replace_file(&self, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-        let (_, entry) = self.file.as_ref().ok_or_else(|| invalid("received data without a file"))?;
+        let (_, entry) = self
+            .file
+            .as_ref()
+            .ok_or_else(|| invalid("received data without a file"))?;
         let path = as_path(&entry.path);
         self.locate(path, false)
             .and_then(|(_parent, at)| create(&at))
@@ -105,7 +123,9 @@ impl Writer {
 
     /// Returns whether `path` is a regular file without other hard links, which can be updated in place.
     pub fn can_update(&self, path: &Path) -> bool {
-        let found = self.locate(path, false).and_then(|(_parent, at)| fs::symlink_metadata(at));
+        let found = self
+            .locate(path, false)
+            .and_then(|(_parent, at)| fs::symlink_metadata(at));
         found.is_ok_and(|found| found.is_file() && found.nlink() == 1)
     }
 
@@ -116,7 +136,10 @@ impl Writer {
     }
 
     fn with_file<T>(&self, change: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
-        let (file, entry) = self.file.as_ref().ok_or_else(|| invalid("received data without a file"))?;
+        let (file, entry) = self
+            .file
+            .as_ref()
+            .ok_or_else(|| invalid("received data without a file"))?;
         change(file).map_err(|error| with_path(as_path(&entry.path), &error))
     }
 
@@ -126,7 +149,10 @@ impl Writer {
         if path.file_name().is_none() {
             return Err(invalid("cannot remove the top directory"));
         }
-        match self.locate(path, false).and_then(|(_parent, at)| tree::remove(&at)) {
+        match self
+            .locate(path, false)
+            .and_then(|(_parent, at)| tree::remove(&at))
+        {
             Err(error) if !is_gone(&error) => Err(with_path(path, &error)),
             _ => Ok(()),
         }
@@ -142,7 +168,9 @@ impl Writer {
     pub fn close(&mut self) -> io::Result<()> {
         self.close_file()?;
         for (path, modified) in &self.directory_times {
-            let set = self.locate(path, false).and_then(|(_parent, at)| set_time(&at, *modified));
+            let set = self
+                .locate(path, false)
+                .and_then(|(_parent, at)| set_time(&at, *modified));
             set.map_err(|error| with_path(path, &error))?;
         }
         Ok(())
@@ -150,16 +178,23 @@ impl Writer {
 
     /// Sets the attributes of the regular file from the last call to `put`, if there is one, and returns that file.
     pub fn close_file(&mut self) -> io::Result<Option<File>> {
-        let Some((file, entry)) = self.file.take() else { return Ok(None) };
+        let Some((file, entry)) = self.file.take() else {
+            return Ok(None);
+        };
         let path = as_path(&entry.path);
-        let set = self.locate(path, false).and_then(|(_parent, at)| set_attributes(&at, &entry));
+        let set = self
+            .locate(path, false)
+            .and_then(|(_parent, at)| set_attributes(&at, &entry));
         set.map(|()| Some(file)).map_err(|error| with_path(path, &error))
     }
 
     /// Opens the parent directory of `path`. Returns its descriptor and a `/proc/self/fd` path for the entry, which is
     /// valid only while that descriptor is open.
     fn locate(&self, path: &Path, creates_parents: bool) -> io::Result<(OwnedFd, PathBuf)> {
-        if path.components().any(|part| !matches!(part, Component::Normal(_))) {
+        if path
+            .components()
+            .any(|part| !matches!(part, Component::Normal(_)))
+        {
             return Err(invalid("the path must be relative and must not contain `..`"));
         }
         check_length(path)?;
@@ -196,18 +231,28 @@ fn set_attributes(at: &Path, entry: &Entry) -> io::Result<()> {
     if !matches!(entry.kind, EntryKind::Symlink(_)) {
         fs::set_permissions(at, Permissions::from_mode(entry.mode & 0o7777))?;
     }
-    for (name, value) in entry.xattrs.iter().filter(|(name, _)| name.as_slice() != SELINUX_LABEL) {
+    for (name, value) in entry
+        .xattrs
+        .iter()
+        .filter(|(name, _)| name.as_slice() != SELINUX_LABEL)
+    {
         lsetxattr(at, name.as_slice(), value, XattrFlags::empty())?;
     }
     set_time(at, entry.modified)
 }
 
 fn set_time(at: &Path, (seconds, nanoseconds): (i64, u32)) -> io::Result<()> {
-    let time = Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() };
+    let time = Timespec {
+        tv_sec: seconds,
+        tv_nsec: nanoseconds.into(),
+    };
     Ok(utimensat(
         CWD,
         at,
-        &Timestamps { last_access: time, last_modification: time },
+        &Timestamps {
+            last_access: time,
+            last_modification: time,
+        },
         AtFlags::SYMLINK_NOFOLLOW,
     )?)
 }

@@ -14,8 +14,11 @@ use super::volumes::{shell, sync};
 use super::{packed, unpacked};
 
 /// Depths and directory names. The first tree has short paths, the second has few levels, and the third has neither.
-const SHAPES: [(usize, &str); 3] =
-    [(402, "d"), (150, "a-directory-with-a-name-that-is-rather-long"), (1100, "dir")];
+const SHAPES: [(usize, &str); 3] = [
+    (402, "d"),
+    (150, "a-directory-with-a-name-that-is-rather-long"),
+    (1100, "dir"),
+];
 
 /// A temporary directory. [`TempDir`] alone needs one file descriptor for each level to remove it.
 struct Tree(TempDir);
@@ -33,7 +36,12 @@ impl Tree {
             mkdirat(&directory, name, Mode::from_raw_mode(0o750)).unwrap();
             directory = openat(&directory, name, OFlags::DIRECTORY, Mode::empty()).unwrap();
             if level % 100 == 0 || level == depth {
-                let file = openat(&directory, "z", OFlags::CREATE | OFlags::WRONLY, Mode::RUSR | Mode::WUSR);
+                let file = openat(
+                    &directory,
+                    "z",
+                    OFlags::CREATE | OFlags::WRONLY,
+                    Mode::RUSR | Mode::WUSR,
+                );
                 write!(File::from(file.unwrap()), "{level}").unwrap();
             }
         }
@@ -64,12 +72,19 @@ fn deep_tree_is_moved_backed_up_and_restored() {
     for shape in SHAPES {
         let (source, [moved, copy, restored]) = (Tree::nested(shape), [(); 3].map(|()| Tree::empty()));
         sync(source.path(), moved.path());
-        let snapshot = Snapshot::new(source.path(), copy.path()).update(None, &|| Ok(())).unwrap();
+        let snapshot = Snapshot::new(source.path(), copy.path())
+            .update(None, &|| Ok(()))
+            .unwrap();
         let mut archive = Vec::new();
         write_tar(copy.path(), &mut archive).unwrap();
         read_tar(restored.path(), archive.as_slice()).unwrap();
         let expected = source.describe("%s %n");
-        assert!([&moved, &restored].iter().all(|it| it.describe("%s %n") == expected), "{shape:?}");
+        assert!(
+            [&moved, &restored]
+                .iter()
+                .all(|it| it.describe("%s %n") == expected),
+            "{shape:?}"
+        );
 
         tree::remove(&source.path().join(shape.1)).unwrap();
         sync(source.path(), moved.path());
@@ -82,7 +97,13 @@ fn deep_tree_is_moved_backed_up_and_restored() {
 fn deep_tree_is_packed_and_unpacked() {
     for shape in SHAPES {
         let (source, target) = (Tree::nested(shape), Tree::empty());
-        unpacked(&packed(source.path(), shape.1, None).unwrap(), target.path(), "/", None).unwrap();
+        unpacked(
+            &packed(source.path(), shape.1, None).unwrap(),
+            target.path(),
+            "/",
+            None,
+        )
+        .unwrap();
         assert!(target.describe("%s") == source.describe("%s"), "{shape:?}");
     }
 }
@@ -101,18 +122,29 @@ fn missing_parents_of_deep_entry_are_created() {
     let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
     let (restored, copied) = (Tree::empty(), Tree::empty());
     header.set_metadata(&tempfile::tempfile().unwrap().metadata().unwrap());
-    archive.append_data(&mut header, "d/".repeat(3000) + "file", io::empty()).unwrap();
+    archive
+        .append_data(&mut header, "d/".repeat(3000) + "file", io::empty())
+        .unwrap();
     let archive = archive.into_inner().unwrap();
     read_tar(restored.path(), archive.as_slice()).unwrap();
     unpacked(&archive, copied.path(), "/", None).unwrap();
-    assert_eq!([restored, copied].map(|tree| footprint(tree.path()).inodes), [3001; 2]);
+    assert_eq!(
+        [restored, copied].map(|tree| footprint(tree.path()).inodes),
+        [3001; 2]
+    );
 }
 
 #[test]
 fn overlong_path_is_refused_with_short_message() {
     let tree = Tree::nested((130, &"n".repeat(255)));
-    for error in [write_tar(tree.path(), io::sink()), packed(tree.path(), "/", None).map(drop)] {
+    for error in [
+        write_tar(tree.path(), io::sink()),
+        packed(tree.path(), "/", None).map(drop),
+    ] {
         let message = error.unwrap_err().to_string();
-        assert!(message.contains("longer than 32768 bytes") && message.len() < 500, "{message}");
+        assert!(
+            message.contains("longer than 32768 bytes") && message.len() < 500,
+            "{message}"
+        );
     }
 }

@@ -33,7 +33,11 @@ pub enum ConfigFileError {
     Damaged { path: PathBuf, reason: String },
     /// The credential helper that the file names cannot be run, or has failed.
     #[error("docker-credential-{helper} {reason}; repair it, or remove it from {}", path.display())]
-    HelperFailed { helper: String, path: PathBuf, reason: String },
+    HelperFailed {
+        helper: String,
+        path: PathBuf,
+        reason: String,
+    },
     /// A Docker credential helper manages the credentials, so this crate cannot change them.
     #[error("registry credentials are managed by docker-credential-{helper} (configured in {}); use `docker \
          login` and `docker logout` instead", path.display())]
@@ -81,15 +85,22 @@ impl ConfigFile {
             config.remove("credsStore");
         }
         let text = Value::Object(config).to_string();
-        let login = Login { registry: registry.to_owned(), ..Login::default() };
+        let login = Login {
+            registry: registry.to_owned(),
+            ..Login::default()
+        };
         match (get_credential_from_reader(text.as_bytes(), &key), helper) {
-            (Ok(DockerCredential::IdentityToken(identity_token)), _) => {
-                Ok(Some(Login { identity_token, ..login }))
-            }
+            (Ok(DockerCredential::IdentityToken(identity_token)), _) => Ok(Some(Login {
+                identity_token,
+                ..login
+            })),
             // Some helpers report a missing login as an empty one.
-            (Ok(DockerCredential::UsernamePassword(username, password)), _) => {
-                Ok(Some(Login { username, password, ..login }).filter(|it| !it.password.is_empty()))
-            }
+            (Ok(DockerCredential::UsernamePassword(username, password)), _) => Ok(Some(Login {
+                username,
+                password,
+                ..login
+            })
+            .filter(|it| !it.password.is_empty())),
             (Err(CredentialRetrievalError::NoCredentialConfigured), _) => Ok(None),
             (Err(CredentialRetrievalError::HelperFailure { stdout, .. }), _)
                 if stdout.trim() == HELPER_HAS_NO_LOGIN =>
@@ -142,8 +153,13 @@ impl ConfigFile {
     }
 
     fn refuse_helper(&self, config: &Map<String, Value>, key: &str) -> Result<(), ConfigFileError> {
-        let Some(helper) = helper_for(config, key) else { return Ok(()) };
-        Err(ConfigFileError::Helper { helper: helper.to_owned(), path: self.0.clone() })
+        let Some(helper) = helper_for(config, key) else {
+            return Ok(());
+        };
+        Err(ConfigFileError::Helper {
+            helper: helper.to_owned(),
+            path: self.0.clone(),
+        })
     }
 
     fn read(&self) -> Result<Map<String, Value>, ConfigFileError> {
@@ -151,12 +167,16 @@ impl ConfigFile {
             path: self.0.clone(),
             reason: error.to_string(),
         };
-        match fs::read(&self.0) {
+        match mesh_text::read_file(&self.0).and_then(mesh_text::intact) {
             // Docker's CLI accepts an empty file.
             Ok(text) if text.trim_ascii().is_empty() => Ok(Map::new()),
-            Ok(text) => serde_json::from_slice(&text).map_err(damaged),
+            Ok(text) => serde_json::from_str(&text).map_err(damaged),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Map::new()),
-            Err(source) => Err(ConfigFileError::Access { doing: "read", path: self.0.clone(), source }),
+            Err(source) => Err(ConfigFileError::Access {
+                doing: "read",
+                path: self.0.clone(),
+                source,
+            }),
         }
     }
 
@@ -173,14 +193,20 @@ impl ConfigFile {
             draft.persist(&path)?;
             Ok(())
         };
-        write().map_err(|source| ConfigFileError::Access { doing: "write", path: self.0.clone(), source })
+        write().map_err(|source| ConfigFileError::Access {
+            doing: "write",
+            path: self.0.clone(),
+            source,
+        })
     }
 }
 
 /// Returns the name of the credential helper that `config` sets for the registry with this `key`.
 fn helper_for<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a str> {
     let own = config.get("credHelpers").and_then(|helpers| helpers.get(key));
-    own.or_else(|| config.get("credsStore"))?.as_str().filter(|helper| !helper.is_empty())
+    own.or_else(|| config.get("credsStore"))?
+        .as_str()
+        .filter(|helper| !helper.is_empty())
 }
 
 /// Describes the failure of a credential helper, as the predicate of a sentence.
@@ -189,8 +215,14 @@ fn helper_failure(error: &CredentialRetrievalError) -> String {
         CredentialRetrievalError::HelperFailure { stdout, stderr, .. } => {
             // A helper reports its errors on standard output, where it also prints the login.
             let stdout = if stdout.contains("Secret") { "" } else { stdout };
-            let message = stdout.lines().chain(stderr.lines()).find(|line| !line.trim().is_empty());
-            format!("has failed: {:?}", message.unwrap_or_default().chars().take(200).collect::<String>())
+            let message = stdout
+                .lines()
+                .chain(stderr.lines())
+                .find(|line| !line.trim().is_empty());
+            format!(
+                "has failed: {:?}",
+                message.unwrap_or_default().chars().take(200).collect::<String>()
+            )
         }
         CredentialRetrievalError::HelperCommunicationError => {
             "is not on PATH, or has ended without reading its input".to_owned()
@@ -220,21 +252,33 @@ mod tests {
         let file = ConfigFile::at(dir.path().join(".docker/config.json"));
         assert_eq!(file.find("nginx").unwrap(), None);
         file.store(&login("", "bob", "x")).unwrap();
-        file.store(&login("https://reg.example:5000/v2/", "ann", "old")).unwrap();
+        file.store(&login("https://reg.example:5000/v2/", "ann", "old"))
+            .unwrap();
         file.store(&login("reg.example:5000", "ann", "se:cret")).unwrap();
         for image in ["nginx:1", "team/app:1", "docker.io/library/nginx:1"] {
-            assert_eq!(file.find(image).unwrap(), Some(login("docker.io", "bob", "x")), "{image}");
+            assert_eq!(
+                file.find(image).unwrap(),
+                Some(login("docker.io", "bob", "x")),
+                "{image}"
+            );
         }
         assert_eq!(
             file.find("reg.example:5000/app").unwrap(),
             Some(login("reg.example:5000", "ann", "se:cret"))
         );
         assert_eq!(file.find("other.example/app").unwrap(), None);
-        assert_eq!(fs::metadata(file.path()).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(file.path()).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         assert!(file.remove("reg.example:5000").unwrap());
         assert!(!file.remove("reg.example:5000").unwrap());
         assert_eq!(file.find("reg.example:5000/app").unwrap(), None);
-        assert_eq!(fs::read_dir(dir.path().join(".docker")).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(
+            fs::read_dir(dir.path().join(".docker")).unwrap().count(),
+            1,
+            "no temporary file remains"
+        );
     }
 
     #[test]
@@ -244,14 +288,23 @@ mod tests {
         let text =
             r#"{"auths":{"reg.example":{"auth":"YW5uOg==","identitytoken":"tok"}},"detachKeys":"ctrl-x"}"#;
         fs::write(file.path(), text).unwrap();
-        assert_eq!(file.find("reg.example/app").unwrap().unwrap().identity_token, "tok");
+        assert_eq!(
+            file.find("reg.example/app").unwrap().unwrap().identity_token,
+            "tok"
+        );
         file.store(&login("other.example", "bob", "x")).unwrap();
         let config = file.read().unwrap();
         assert_eq!(config["detachKeys"], "ctrl-x");
         assert_eq!(config["auths"]["reg.example"]["identitytoken"], "tok");
-        for text in [r#"{"credsStore":"pass"}"#, r#"{"credHelpers":{"other.example":"pass"}}"#] {
+        for text in [
+            r#"{"credsStore":"pass"}"#,
+            r#"{"credHelpers":{"other.example":"pass"}}"#,
+        ] {
             fs::write(file.path(), text).unwrap();
-            let refused = file.store(&login("other.example", "bob", "x")).unwrap_err().to_string();
+            let refused = file
+                .store(&login("other.example", "bob", "x"))
+                .unwrap_err()
+                .to_string();
             assert!(
                 refused.starts_with("registry credentials are managed by docker-credential-pass"),
                 "{refused}"
@@ -266,10 +319,22 @@ mod tests {
         let file = ConfigFile::at(dir.path().join("config.json"));
         for (text, expected) in [
             (r#"{"auths": {},}"#, "config.json: trailing comma at line 1"),
-            (r#"{"auths": {"reg.example": {"auth": "?"}}}"#, "the entry for reg.example or"),
-            (r#"{"credsStore": ["pass"]}"#, "a credential helper's name is invalid"),
-            (r#"{"credsStore": "nosuch"}"#, "docker-credential-nosuch is not on PATH"),
-            (r#"{"credHelpers": {"reg.example": "nosuch"}}"#, "docker-credential-nosuch is not on PATH"),
+            (
+                r#"{"auths": {"reg.example": {"auth": "?"}}}"#,
+                "the entry for reg.example or",
+            ),
+            (
+                r#"{"credsStore": ["pass"]}"#,
+                "a credential helper's name is invalid",
+            ),
+            (
+                r#"{"credsStore": "nosuch"}"#,
+                "docker-credential-nosuch is not on PATH",
+            ),
+            (
+                r#"{"credHelpers": {"reg.example": "nosuch"}}"#,
+                "docker-credential-nosuch is not on PATH",
+            ),
         ] {
             fs::write(file.path(), text).unwrap();
             let error = file.find("reg.example/app").unwrap_err().to_string();

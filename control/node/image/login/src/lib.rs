@@ -136,7 +136,9 @@ pub fn registry_of(image: &str) -> &str {
 
 /// Returns the host and port of a registry that may be given as a URL.
 pub fn host_of(registry: &str) -> &str {
-    let host = registry.trim_start_matches("https://").trim_start_matches("http://");
+    let host = registry
+        .trim_start_matches("https://")
+        .trim_start_matches("http://");
     host.split('/').next().unwrap_or_default()
 }
 
@@ -155,7 +157,11 @@ mod tests {
 
     #[test]
     fn credentials_survive_header_encoding_and_debug_output_omits_password() {
-        let login = Login { username: "ann".into(), password: "hunter2?>".into(), ..Login::default() };
+        let login = Login {
+            username: "ann".into(),
+            password: "hunter2?>".into(),
+            ..Login::default()
+        };
         let header = login.to_header();
         assert_eq!(Login::from_header(&header), Ok(Some(login.clone())));
         let others = header.trim_end_matches('=').replace('-', "+").replace('_', "/");
@@ -171,7 +177,10 @@ mod tests {
 
     #[test]
     fn credentials_apply_only_to_images_from_same_registry() {
-        let login = |registry: &str| Login { registry: registry.into(), ..Login::default() };
+        let login = |registry: &str| Login {
+            registry: registry.into(),
+            ..Login::default()
+        };
         for (registry, image) in [
             ("", "nginx"),
             ("https://index.docker.io/v1/", "nginx:1"),
@@ -181,8 +190,10 @@ mod tests {
             assert!(login(registry).is_for(image), "{registry} {image}");
         }
         assert!(login("").for_image("reg.example/app").is_for("reg.example/app"));
-        for (registry, image) in [("docker.io", "evil.example/app"), ("reg.example:5000", "reg.example/app")]
-        {
+        for (registry, image) in [
+            ("docker.io", "evil.example/app"),
+            ("reg.example:5000", "reg.example/app"),
+        ] {
             assert!(!login(registry).is_for(image), "{registry} {image}");
         }
     }

@@ -35,7 +35,10 @@ impl Attributes {
     pub fn read(entry: &Entry<'_, impl Read>, records: &pax::Records<'_>) -> io::Result<Self> {
         // Treat an unparsable time, such as one before 1970, as 0.
         let seconds = entry.header().mtime().unwrap_or(0);
-        let mut modified = Timespec { tv_sec: i64::try_from(seconds).unwrap_or(0), tv_nsec: 0 };
+        let mut modified = Timespec {
+            tv_sec: i64::try_from(seconds).unwrap_or(0),
+            tv_nsec: 0,
+        };
         let mut xattrs = Vec::new();
         for (&key, &value) in records {
             if key == "mtime" {
@@ -50,7 +53,9 @@ impl Attributes {
         let fields = header.as_old();
         // Prefer the PAX record, because the tar crate ignores a UID or GID that follows a value with a newline.
         let id = |key: &str, id: u64| {
-            u32::try_from(pax::number(records, key).unwrap_or(id)).ok().filter(|id| *id != u32::MAX)
+            u32::try_from(pax::number(records, key).unwrap_or(id))
+                .ok()
+                .filter(|id| *id != u32::MAX)
         };
         let no_id = || io::Error::other("invalid UID or GID");
         Ok(Self {
@@ -74,14 +79,25 @@ impl Attributes {
     /// Applies the metadata to the directory entry `name` in `parent`. Use this method for anything other than a
     /// regular file.
     pub fn apply(&self, parent: &OwnedFd, name: &OsStr, kind: EntryType) -> io::Result<()> {
-        sys::chownat(parent, name, Some(self.uid), Some(self.gid), AtFlags::SYMLINK_NOFOLLOW)?;
+        sys::chownat(
+            parent,
+            name,
+            Some(self.uid),
+            Some(self.gid),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?;
         if kind != EntryType::Symlink {
             sys::chmodat(parent, name, self.mode, AtFlags::empty())?;
         }
         if kind == EntryType::Directory && !self.xattrs.is_empty() {
             self.set_xattrs(&open(parent, name)?)?;
         }
-        Ok(sys::utimensat(parent, name, &times(self.modified), AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(sys::utimensat(
+            parent,
+            name,
+            &times(self.modified),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 
     fn set_xattrs(&self, file: &impl AsFd) -> io::Result<()> {
@@ -112,14 +128,20 @@ pub fn open(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
 
 /// Returns timestamps that use `modified` as both access and modification time.
 pub fn times(modified: Timespec) -> Timestamps {
-    Timestamps { last_access: modified, last_modification: modified }
+    Timestamps {
+        last_access: modified,
+        last_modification: modified,
+    }
 }
 
 /// Parses a PAX timestamp in fractional seconds, such as `1700000000.25`.
 fn time(text: &str) -> Option<Timespec> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
-    Some(Timespec { tv_sec: seconds.parse().ok()?, tv_nsec: digits.parse().ok()? })
+    Some(Timespec {
+        tv_sec: seconds.parse().ok()?,
+        tv_nsec: digits.parse().ok()?,
+    })
 }
 
 #[cfg(test)]

@@ -19,12 +19,15 @@ pub fn records<'a>(entry: &mut Entry<'_, impl Read>, headers: &'a [u8]) -> io::R
         return Err(io::Error::other("a PAX header is not in ustar format"));
     }
     let records = pax_records(headers)?.into_iter();
-    let records: BTreeMap<_, _> =
-        records.filter_map(|(key, value)| Some((str::from_utf8(key).ok()?, value))).collect();
+    let records: BTreeMap<_, _> = records
+        .filter_map(|(key, value)| Some((str::from_utf8(key).ok()?, value)))
+        .collect();
     let ambiguous = |key: &str| io::Error::other(format!("the PAX record \"{key}\" is ambiguous"));
     for key in ["path", "linkpath"] {
         let mut lines = entry.pax_extensions()?.into_iter().flatten().flatten();
-        let used = lines.find(|line| line.key() == Ok(key)).map(|line| line.value_bytes());
+        let used = lines
+            .find(|line| line.key() == Ok(key))
+            .map(|line| line.value_bytes());
         if used != records.get(key).copied() {
             return Err(ambiguous(key));
         }

@@ -34,15 +34,27 @@ pub async fn authorize(
     login: Option<&Login>,
 ) -> Result<Outcome, RegistryError> {
     let challenges = response.headers().get_all(WWW_AUTHENTICATE);
-    let challenge = challenges.iter().find_map(|value| Challenge::read(value.to_str().ok()?));
+    let challenge = challenges
+        .iter()
+        .find_map(|value| Challenge::read(value.to_str().ok()?));
     let text = match (challenge, login) {
         (Some(_), Some(login)) if !login.registry_token.is_empty() => {
             format!("Bearer {}", login.registry_token)
         }
         (Some(Challenge::Basic), Some(login)) => {
-            format!("Basic {}", STANDARD.encode(format!("{}:{}", login.username, login.password)))
+            format!(
+                "Basic {}",
+                STANDARD.encode(format!("{}:{}", login.username, login.password))
+            )
         }
-        (Some(Challenge::Bearer { realm, service, scope }), _) => {
+        (
+            Some(Challenge::Bearer {
+                realm,
+                service,
+                scope,
+            }),
+            _,
+        ) => {
             let realm = Url::parse(&realm).map_err(|_| transport.broken("the token realm is not a URL"))?;
             let response = request_token(transport, realm, &service, &scope, login).await?;
             if response.status() != StatusCode::OK {
@@ -76,13 +88,17 @@ async fn request_token(
     }
     for _ in 0..=REDIRECTS_MAX {
         let login = login.filter(|_| url.origin() == realm.origin());
-        let response = transport.send(token_request(transport, url, &parameters, login)).await?;
+        let response = transport
+            .send(token_request(transport, url, &parameters, login))
+            .await?;
         match transport.redirect(&response)? {
             Some(next) => url = next,
             None => return Ok(response),
         }
     }
-    Err(transport.broken(format!("the token server redirects more than {REDIRECTS_MAX} times")))
+    Err(transport.broken(format!(
+        "the token server redirects more than {REDIRECTS_MAX} times"
+    )))
 }
 
 fn token_request(
@@ -98,9 +114,13 @@ fn token_request(
                 ("client_id", "meshd"),
                 ("refresh_token", &login.identity_token),
             ];
-            transport.request(Method::POST, url).form(&[parameters, &grant].concat())
+            transport
+                .request(Method::POST, url)
+                .form(&[parameters, &grant].concat())
         }
-        Some(login) => transport.request(Method::GET, url).basic_auth(&login.username, Some(&login.password)),
+        Some(login) => transport
+            .request(Method::GET, url)
+            .basic_auth(&login.username, Some(&login.password)),
         None => transport.request(Method::GET, url),
     }
 }

@@ -32,7 +32,12 @@ impl Challenge {
                 _ => {}
             }
         }
-        Some(Self::Bearer { realm: realm?, service, scope }).filter(|_| kind.eq_ignore_ascii_case("bearer"))
+        Some(Self::Bearer {
+            realm: realm?,
+            service,
+            scope,
+        })
+        .filter(|_| kind.eq_ignore_ascii_case("bearer"))
     }
 }
 
@@ -58,12 +63,26 @@ mod tests {
     fn basic_and_bearer_authentication_challenges_are_parsed() {
         let bearer = |realm: &str, service: &str, scope: &str| {
             let [realm, service, scope] = [realm, service, scope].map(str::to_owned);
-            Some(Challenge::Bearer { realm, service, scope })
+            Some(Challenge::Bearer {
+                realm,
+                service,
+                scope,
+            })
         };
         let hub = r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#;
         for (text, challenge) in [
-            (hub, bearer("https://auth.docker.io/token", "registry.docker.io", "repository:a/b:pull,push")),
-            ("bearer realm=https://x/t, service=y", bearer("https://x/t", "y", "")),
+            (
+                hub,
+                bearer(
+                    "https://auth.docker.io/token",
+                    "registry.docker.io",
+                    "repository:a/b:pull,push",
+                ),
+            ),
+            (
+                "bearer realm=https://x/t, service=y",
+                bearer("https://x/t", "y", ""),
+            ),
             (r#"Basic realm="Registry Realm""#, Some(Challenge::Basic)),
             ("Basic", Some(Challenge::Basic)),
             ("Bearer", None),

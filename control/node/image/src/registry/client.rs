@@ -58,7 +58,11 @@ impl Candidate {
             host: url.authority().to_owned(),
             base: Some(url.clone()),
         };
-        Self { location, login: None, endpoint: OnceCell::new() }
+        Self {
+            location,
+            login: None,
+            endpoint: OnceCell::new(),
+        }
     }
 }
 
@@ -67,11 +71,29 @@ impl Registry {
     /// are unreadable or invalid.
     pub fn open(name: ImageName, login: Option<Login>, docker_dir: &Path) -> Result<Self, RegistryError> {
         let settings = Settings::read(docker_dir)?;
-        let mirrors =
-            settings.mirrors.iter().filter(|_| name.registry == HUB).map(Candidate::mirror).collect();
-        let location = Location { name: name.registry.clone(), host: name.host().to_owned(), base: None };
-        let home = Candidate { location, login, endpoint: OnceCell::new() };
-        Ok(Self { name, settings, mirrors, home, failed_mirrors: AtomicUsize::new(0) })
+        let mirrors = settings
+            .mirrors
+            .iter()
+            .filter(|_| name.registry == HUB)
+            .map(Candidate::mirror)
+            .collect();
+        let location = Location {
+            name: name.registry.clone(),
+            host: name.host().to_owned(),
+            base: None,
+        };
+        let home = Candidate {
+            location,
+            login,
+            endpoint: OnceCell::new(),
+        };
+        Ok(Self {
+            name,
+            settings,
+            mirrors,
+            home,
+            failed_mirrors: AtomicUsize::new(0),
+        })
     }
 
     /// Returns the name of the image that this client pulls.
@@ -83,7 +105,10 @@ impl Registry {
     pub fn check_holds(&self) -> Result<(), RegistryError> {
         let holds = Holds::of_node();
         let check = |it: &Candidate| {
-            holds.check(&quota(&it.location.name, it.login.as_ref(), &Method::GET), Instant::now())
+            holds.check(
+                &quota(&it.location.name, it.login.as_ref(), &Method::GET),
+                Instant::now(),
+            )
         };
         if self.mirrors.iter().any(|mirror| check(mirror).is_ok()) {
             return Ok(());
@@ -105,10 +130,16 @@ impl Registry {
     ///
     /// A HEAD request normally suffices, which Docker Hub does not count as a pull.
     pub async fn resolve(&self) -> Result<Digest, RegistryError> {
-        let reference = self.name.digest.map_or_else(|| self.tag().to_owned(), |digest| digest.to_string());
+        let reference = self
+            .name
+            .digest
+            .map_or_else(|| self.tag().to_owned(), |digest| digest.to_string());
         let path = self.manifest_path(&reference);
         let headers = accept_manifests();
-        let request = Request { method: Method::HEAD, ..Request::get(&path, &headers) };
+        let request = Request {
+            method: Method::HEAD,
+            ..Request::get(&path, &headers)
+        };
         match self.send_to_any(&request).await {
             Ok(Reply { response, .. }) => {
                 let reported = response.headers().get("docker-content-digest");
@@ -143,7 +174,9 @@ impl Registry {
     /// registry does not know `DIGEST`, this method fetches `TAG` instead. The ID of the fetched image must then equal
     /// `DIGEST`.
     pub async fn manifests(&self) -> Result<ManifestChain, RegistryError> {
-        let Some(digest) = self.name.digest else { return self.follow(self.tag(), None).await };
+        let Some(digest) = self.name.digest else {
+            return self.follow(self.tag(), None).await;
+        };
         match self.follow(&digest.to_string(), Some(digest)).await {
             Err(RegistryError::NotFound { .. }) if self.name.tag.is_some() => {
                 let chain = self.follow(self.tag(), None).await?;
@@ -151,7 +184,11 @@ impl Registry {
                 if found == digest {
                     Ok(chain)
                 } else {
-                    Err(ImageError::Digest { expected: digest, found }.into())
+                    Err(ImageError::Digest {
+                        expected: digest,
+                        found,
+                    }
+                    .into())
                 }
             }
             other => other,
@@ -161,7 +198,9 @@ impl Registry {
     /// Downloads an image configuration. Fails if the request fails or the content does not match the digest in
     /// `wanted`.
     pub async fn config(&self, wanted: &Descriptor) -> Result<Vec<u8>, RegistryError> {
-        let config = self.document(&self.blob_path(wanted.digest), &HeaderMap::new()).await?;
+        let config = self
+            .document(&self.blob_path(wanted.digest), &HeaderMap::new())
+            .await?;
         verify(&config, wanted.digest)?;
         Ok(config)
     }
@@ -173,7 +212,10 @@ impl Registry {
 
     /// Requests a blob, and returns the response as soon as its headers have arrived.
     pub(super) async fn blob(&self, digest: Digest, headers: &HeaderMap) -> Result<Response, RegistryError> {
-        Ok(self.send_to_any(&Request::get(&self.blob_path(digest), headers)).await?.response)
+        Ok(self
+            .send_to_any(&Request::get(&self.blob_path(digest), headers))
+            .await?
+            .response)
     }
 
     fn tag(&self) -> &str {
@@ -199,7 +241,9 @@ impl Registry {
     }
 
     async fn manifest(&self, reference: &str) -> Result<String, RegistryError> {
-        let document = self.document(&self.manifest_path(reference), &accept_manifests()).await?;
+        let document = self
+            .document(&self.manifest_path(reference), &accept_manifests())
+            .await?;
         String::from_utf8(document).map_err(|_| RegistryError::Broken {
             registry: self.name.registry.clone(),
             reason: "the manifest is not valid UTF-8".to_owned(),
@@ -213,9 +257,16 @@ impl Registry {
 
     /// Sends a request to each mirror and then to the registry, until one succeeds. Returns the registry's error.
     async fn send_to_any(&self, request: &Request<'_>) -> Result<Reply<'_>, RegistryError> {
-        let limit = if request.method == Method::HEAD { MIRROR_LOOKUP_TIMEOUT } else { RESPONSE_TIMEOUT };
-        for (index, mirror) in
-            self.mirrors.iter().enumerate().skip(self.failed_mirrors.load(Ordering::Relaxed))
+        let limit = if request.method == Method::HEAD {
+            MIRROR_LOOKUP_TIMEOUT
+        } else {
+            RESPONSE_TIMEOUT
+        };
+        for (index, mirror) in self
+            .mirrors
+            .iter()
+            .enumerate()
+            .skip(self.failed_mirrors.load(Ordering::Relaxed))
         {
             match within(limit, &mirror.location.name, self.send(mirror, request)).await {
                 Ok(reply) => return Ok(reply),
@@ -240,8 +291,13 @@ impl Registry {
         };
         let exchange = async {
             let endpoint = to.endpoint.get_or_try_init(connect).await?;
-            let response = endpoint.request(&request.method, request.path, request.headers).await?;
-            Ok(Reply { transport: &endpoint.transport, response })
+            let response = endpoint
+                .request(&request.method, request.path, request.headers)
+                .await?;
+            Ok(Reply {
+                transport: &endpoint.transport,
+                response,
+            })
         };
         within(RESPONSE_TIMEOUT, &to.location.name, exchange).await
     }
@@ -256,7 +312,11 @@ struct Request<'a> {
 
 impl<'a> Request<'a> {
     fn get(path: &'a str, headers: &'a HeaderMap) -> Self {
-        Self { method: Method::GET, path, headers }
+        Self {
+            method: Method::GET,
+            path,
+            headers,
+        }
     }
 }
 
@@ -272,7 +332,11 @@ fn accept_manifests() -> HeaderMap {
 
 fn verify(content: &[u8], expected: Digest) -> Result<(), ImageError> {
     let found = Digest::of(content);
-    if found == expected { Ok(()) } else { Err(ImageError::Digest { expected, found }) }
+    if found == expected {
+        Ok(())
+    } else {
+        Err(ImageError::Digest { expected, found })
+    }
 }
 
 /// Limits an exchange with `registry` to `limit` in total, even if the registry keeps sending data.
@@ -283,6 +347,9 @@ async fn within<T>(
 ) -> Result<T, RegistryError> {
     timeout(limit, pending).await.unwrap_or_else(|_| {
         let reason = format!("no complete response within {} s", limit.as_secs());
-        Err(RegistryError::Unreachable { registry: registry.to_owned(), reason })
+        Err(RegistryError::Unreachable {
+            registry: registry.to_owned(),
+            reason,
+        })
     })
 }

@@ -31,7 +31,14 @@ pub struct Download<'a> {
 
 impl<'a> Download<'a> {
     pub(super) fn new(registry: &'a Registry, layer: Descriptor) -> Self {
-        Self { registry, layer, response: None, offset: 0, repeated: 0, failures: 0 }
+        Self {
+            registry,
+            layer,
+            response: None,
+            offset: 0,
+            repeated: 0,
+            failures: 0,
+        }
     }
 
     /// Returns the next part of the layer, or `None` at its end. Fails if the registry refuses the layer, or after
@@ -57,8 +64,14 @@ impl<'a> Download<'a> {
             Some(response) => response,
             None => self.connect().await?,
         };
-        while let Some(mut part) = response.chunk().await.map_err(|error| self.interrupted(&cause(&error)))? {
-            let skipped = usize::try_from(self.repeated).unwrap_or(usize::MAX).min(part.len());
+        while let Some(mut part) = response
+            .chunk()
+            .await
+            .map_err(|error| self.interrupted(&cause(&error)))?
+        {
+            let skipped = usize::try_from(self.repeated)
+                .unwrap_or(usize::MAX)
+                .min(part.len());
             part.advance(skipped);
             self.repeated -= skipped as u64;
             if !part.is_empty() {
@@ -82,18 +95,32 @@ impl<'a> Download<'a> {
                 .extend(HeaderValue::try_from(format!("bytes={}-", self.offset)).map(|value| (RANGE, value)));
         }
         let response = self.registry.blob(self.layer.digest, &headers).await?;
-        let start =
-            if response.status() == StatusCode::PARTIAL_CONTENT { range_start(&response) } else { Some(0) };
-        self.repeated = start.and_then(|start| self.offset.checked_sub(start)).ok_or_else(|| {
-            let reason = format!("the wrong range of layer {}", self.layer.digest);
-            RegistryError::Broken { registry: self.registry.name().registry.clone(), reason }
-        })?;
+        let start = if response.status() == StatusCode::PARTIAL_CONTENT {
+            range_start(&response)
+        } else {
+            Some(0)
+        };
+        self.repeated = start
+            .and_then(|start| self.offset.checked_sub(start))
+            .ok_or_else(|| {
+                let reason = format!("the wrong range of layer {}", self.layer.digest);
+                RegistryError::Broken {
+                    registry: self.registry.name().registry.clone(),
+                    reason,
+                }
+            })?;
         Ok(response)
     }
 
     fn interrupted(&self, cause: &str) -> RegistryError {
-        let reason = format!("the download of layer {} was interrupted: {cause}", self.layer.digest);
-        RegistryError::Unreachable { registry: self.registry.name().registry.clone(), reason }
+        let reason = format!(
+            "the download of layer {} was interrupted: {cause}",
+            self.layer.digest
+        );
+        RegistryError::Unreachable {
+            registry: self.registry.name().registry.clone(),
+            reason,
+        }
     }
 }
 
@@ -104,5 +131,8 @@ fn range_start(response: &Response) -> Option<u64> {
 }
 
 fn is_temporary(error: &RegistryError) -> bool {
-    matches!(error, RegistryError::Unreachable { .. } | RegistryError::Refused { status: 500.., .. })
+    matches!(
+        error,
+        RegistryError::Unreachable { .. } | RegistryError::Refused { status: 500.., .. }
+    )
 }

@@ -1,10 +1,10 @@
 //! Requests to one registry or mirror, including redirects, authentication and rate limits.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use mesh_login::Login;
+use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
 use serde::Deserialize;
@@ -61,7 +61,12 @@ pub fn quota(registry: &str, login: Option<&Login>, method: &Method) -> Quota {
 
 impl Endpoint {
     pub fn new(transport: Transport, image: ImageName, login: Option<Login>) -> Self {
-        Self { transport, image, login, authorizations: Mutex::default() }
+        Self {
+            transport,
+            image,
+            login,
+            authorizations: Mutex::default(),
+        }
     }
 
     /// Requests `/v2/PATH`, and returns a successful response. Fails without sending anything while the registry's
@@ -114,7 +119,9 @@ impl Endpoint {
                 None => return Ok(response),
             }
         }
-        Err(self.transport.broken(format!("more than {REDIRECTS_MAX} redirects")))
+        Err(self
+            .transport
+            .broken(format!("more than {REDIRECTS_MAX} redirects")))
     }
 
     /// Sends a request with the token of its origin. After a 401 response, authenticates and retries once.
@@ -128,14 +135,19 @@ impl Endpoint {
         let send = |authorization: Option<HeaderValue>| {
             let mut headers = headers.clone();
             headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-            self.transport.send(self.transport.request(method.clone(), url.clone()).headers(headers))
+            self.transport.send(
+                self.transport
+                    .request(method.clone(), url.clone())
+                    .headers(headers),
+            )
         };
-        let known = self.authorizations().get(&origin).cloned();
+        let known = self.authorizations.lock().get(&origin).cloned();
         let response = send(known).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
-        let login = self.login.as_ref().filter(|_| url.origin() == self.transport.base.origin());
+        let is_registry = url.origin() == self.transport.base.origin();
+        let login = if is_registry { self.login.as_ref() } else { None };
         match auth::authorize(&self.transport, response, login).await? {
             Outcome::Granted(value) => {
                 self.remember(origin, value.clone());
@@ -145,12 +157,8 @@ impl Endpoint {
         }
     }
 
-    fn authorizations(&self) -> MutexGuard<'_, BTreeMap<String, HeaderValue>> {
-        self.authorizations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remember(&self, origin: String, value: HeaderValue) {
-        let mut authorizations = self.authorizations();
+        let mut authorizations = self.authorizations.lock();
         if authorizations.len() == ORIGINS_MAX {
             authorizations.clear();
         }
@@ -159,23 +167,40 @@ impl Endpoint {
 
     /// Returns the error for an unsuccessful response.
     fn refusal(&self, status: StatusCode, reason: String) -> RegistryError {
-        let ImageName { registry, repository, tag, digest } = &self.image;
-        let tag = tag.as_ref().filter(|_| digest.is_none()).map(|tag| format!(":{tag}"));
+        let ImageName {
+            registry,
+            repository,
+            tag,
+            digest,
+        } = &self.image;
+        let tag = tag
+            .as_ref()
+            .filter(|_| digest.is_none())
+            .map(|tag| format!(":{tag}"));
         let digest = digest.map(|digest| format!("@{digest}"));
         let image = format!("{registry}/{repository}{}", tag.or(digest).unwrap_or_default());
         let registry = self.transport.name.clone();
         match status {
             StatusCode::NOT_FOUND => RegistryError::NotFound { image, reason },
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                RegistryError::Denied { image, registry, reason }
-            }
-            _ => RegistryError::Refused { registry, status: status.as_u16(), reason },
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => RegistryError::Denied {
+                image,
+                registry,
+                reason,
+            },
+            _ => RegistryError::Refused {
+                registry,
+                status: status.as_u16(),
+                reason,
+            },
         }
     }
 }
 
 fn retry_after(response: &Response) -> Option<Duration> {
-    mesh_retry::retry_after(response.headers().get(RETRY_AFTER)?.to_str().ok()?, SystemTime::now())
+    mesh_retry::retry_after(
+        response.headers().get(RETRY_AFTER)?.to_str().ok()?,
+        SystemTime::now(),
+    )
 }
 
 /// Returns the message in an error response, or its status if it has none.
@@ -189,9 +214,17 @@ async fn read_reason(mut response: Response) -> String {
     let errors: Errors = serde_json::from_slice(&text).unwrap_or_default();
     let explanation = errors.errors.into_iter().next().map(|error| {
         let code = error.code.to_lowercase().replace('_', " ");
-        if error.message.is_empty() { code } else { format!("{code}: {}", error.message) }
+        if error.message.is_empty() {
+            code
+        } else {
+            format!("{code}: {}", error.message)
+        }
     });
     let explanation = explanation.or(Some(errors.details).filter(|details| !details.is_empty()));
     let reason = explanation.unwrap_or_else(|| response.status().to_string());
-    reason.chars().map(|it| if it.is_control() { ' ' } else { it }).take(256).collect()
+    reason
+        .chars()
+        .map(|it| if it.is_control() { ' ' } else { it })
+        .take(256)
+        .collect()
 }

@@ -77,7 +77,10 @@ pub enum RegistryError {
 impl RegistryError {
     /// Returns the error for a settings file that cannot be used.
     pub(super) fn settings(path: &std::path::Path, reason: impl std::fmt::Display) -> Self {
-        Self::Settings { path: path.display().to_string(), reason: reason.to_string() }
+        Self::Settings {
+            path: path.display().to_string(),
+            reason: reason.to_string(),
+        }
     }
 }
 

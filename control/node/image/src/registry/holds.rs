@@ -1,9 +1,9 @@
 //! Remembers which registries require this node to wait, so that all pulls of the node honour `Retry-After`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::error::RegistryError;
@@ -44,12 +44,14 @@ pub struct Holds(BTreeMap<Quota, Hold>);
 impl Holds {
     /// Returns the holds that all registry clients of this process share.
     pub fn of_node() -> MutexGuard<'static, Self> {
-        OF_NODE.lock().unwrap_or_else(PoisonError::into_inner)
+        OF_NODE.lock()
     }
 
     /// Fails with [`RegistryError::Limited`] if a request in `quota` must wait.
     pub fn check(&self, quota: &Quota, now: Instant) -> Result<(), RegistryError> {
-        let Some(hold) = self.0.get(quota).filter(|hold| hold.until > now) else { return Ok(()) };
+        let Some(hold) = self.0.get(quota).filter(|hold| hold.until > now) else {
+            return Ok(());
+        };
         Err(RegistryError::Limited {
             registry: quota.registry.clone(),
             status: hold.status,
@@ -74,13 +76,24 @@ impl Holds {
             None => GUESS_MIN,
         };
         if self.0.len() == HOLDS_MAX
-            && let Some(first) =
-                self.0.iter().min_by_key(|(_, hold)| hold.until).map(|(quota, _)| quota.clone())
+            && let Some(first) = self
+                .0
+                .iter()
+                .min_by_key(|(_, hold)| hold.until)
+                .map(|(quota, _)| quota.clone())
         {
             self.0.remove(&first);
         }
         let length = requested.unwrap_or(guess).clamp(GUESS_MIN, WAIT_MAX);
-        self.0.insert(quota, Hold { until: now + length, length, status, reason });
+        self.0.insert(
+            quota,
+            Hold {
+                until: now + length,
+                length,
+                status,
+                reason,
+            },
+        );
     }
 
     /// Records a success, after which the guessed wait starts at its minimum again.
@@ -96,7 +109,11 @@ mod tests {
     use super::*;
 
     fn quota(registry: &str) -> Quota {
-        Quota { registry: registry.to_owned(), account: None, is_head: false }
+        Quota {
+            registry: registry.to_owned(),
+            account: None,
+            is_head: false,
+        }
     }
 
     fn wait(holds: &Holds, quota: &Quota, now: Instant) -> u64 {
@@ -114,7 +131,17 @@ mod tests {
         holds.release(&quota("hub"), now);
         assert_eq!(wait(&holds, &quota("hub"), now), WAIT_MAX.as_secs());
         assert_eq!(wait(&holds, &quota("hub"), now + WAIT_MAX), 0);
-        assert_eq!(wait(&holds, &Quota { account: Some("ann".to_owned()), ..quota("hub") }, now), 0);
+        assert_eq!(
+            wait(
+                &holds,
+                &Quota {
+                    account: Some("ann".to_owned()),
+                    ..quota("hub")
+                },
+                now
+            ),
+            0
+        );
     }
 
     #[test]
@@ -136,7 +163,13 @@ mod tests {
     fn number_of_holds_is_bounded() {
         let mut holds = Holds::default();
         for number in 0..2 * HOLDS_MAX {
-            holds.add(quota(&number.to_string()), 429, String::new(), None, Instant::now());
+            holds.add(
+                quota(&number.to_string()),
+                429,
+                String::new(),
+                None,
+                Instant::now(),
+            );
         }
         assert_eq!(holds.0.len(), HOLDS_MAX);
     }

@@ -1,8 +1,9 @@
 //! Splits image references into the parts that registry requests need.
 
-use crate::Digest;
-use mesh_core::image::{ImageError, normalize};
 use mesh_login::{HUB, registry_of};
+use mesh_model::image::{ImageError, normalize};
+
+use crate::Digest;
 
 /// A parsed image reference.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,12 +24,21 @@ impl ImageName {
         let (name, digest) = reference.split_once('@').unwrap_or((&reference, ""));
         let registry = registry_of(name);
         let path = name.strip_prefix("index.docker.io/").unwrap_or(name);
-        let path = path.strip_prefix(registry).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path);
-        let (path, tag) = path.split_once(':').map_or((path, None), |(path, tag)| (path, Some(tag)));
+        let path = path
+            .strip_prefix(registry)
+            .and_then(|rest| rest.strip_prefix('/'))
+            .unwrap_or(path);
+        let (path, tag) = path
+            .split_once(':')
+            .map_or((path, None), |(path, tag)| (path, Some(tag)));
         let official = registry == HUB && !path.contains('/');
         Ok(Self {
             registry: registry.to_owned(),
-            repository: if official { format!("library/{path}") } else { path.to_owned() },
+            repository: if official {
+                format!("library/{path}")
+            } else {
+                path.to_owned()
+            },
             tag: tag.map(str::to_owned),
             digest: digest.parse().ok(),
         })
@@ -36,7 +46,11 @@ impl ImageName {
 
     /// Returns the host and optional port that serve the registry API.
     pub fn host(&self) -> &str {
-        if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
+        if self.registry == HUB {
+            "registry-1.docker.io"
+        } else {
+            &self.registry
+        }
     }
 }
 
@@ -56,7 +70,11 @@ mod tests {
             (pinned.as_str(), "reg.example:5000", "a/b", Some("1")),
         ] {
             let name = ImageName::parse(reference).unwrap();
-            let found = (name.registry.as_str(), name.repository.as_str(), name.tag.as_deref());
+            let found = (
+                name.registry.as_str(),
+                name.repository.as_str(),
+                name.tag.as_deref(),
+            );
             assert_eq!(found, (registry, repository, tag), "{reference}");
         }
         assert_eq!(ImageName::parse(&pinned).unwrap().digest, digest.parse().ok());

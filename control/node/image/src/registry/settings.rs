@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::{env, io};
 
 use ipnet::IpNet;
 use reqwest::{NoProxy, Proxy, Url};
@@ -64,7 +64,7 @@ impl Settings {
     /// Reads `daemon.json` in `dir`, which does not have to exist. Fails if the file is unreadable or invalid.
     pub fn read(dir: &Path) -> Result<Self, RegistryError> {
         let path = dir.join("daemon.json");
-        let text = match fs::read_to_string(&path) {
+        let text = match mesh_text::read_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|error| RegistryError::settings(&path, error))?,
         };
@@ -72,14 +72,18 @@ impl Settings {
     }
 
     fn parse(dir: &Path, text: &str) -> Result<Self, String> {
-        // dockerd accepts a byte order mark and an empty file.
-        let file: File = match text.trim_start_matches('\u{feff}').trim_end() {
+        // dockerd accepts an empty file.
+        let file: File = match text.trim_end() {
             "" => File::default(),
             text => serde_json::from_str(text).map_err(|error| describe(&error))?,
         };
         let mut settings = Self {
             dir: dir.to_owned(),
-            mirrors: file.registry_mirrors.iter().map(|it| mirror(it)).collect::<Result<_, _>>()?,
+            mirrors: file
+                .registry_mirrors
+                .iter()
+                .map(|it| mirror(it))
+                .collect::<Result<_, _>>()?,
             insecure_hosts: Vec::new(),
             insecure_networks: Vec::new(),
             proxies: file.proxies,
@@ -102,18 +106,28 @@ impl Settings {
 
     /// Returns whether `insecure-registries` lists `host` by name.
     pub fn lists_insecure(&self, host: &str) -> bool {
-        self.insecure_hosts.iter().any(|listed| listed.eq_ignore_ascii_case(host))
+        self.insecure_hosts
+            .iter()
+            .any(|listed| listed.eq_ignore_ascii_case(host))
     }
 
     /// Returns whether a registry at `address` is insecure. A loopback address always is.
     pub fn is_insecure(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        address.is_loopback() || self.insecure_networks.iter().any(|network| network.contains(&address))
+        address.is_loopback()
+            || self
+                .insecure_networks
+                .iter()
+                .any(|network| network.contains(&address))
     }
 
     /// Returns the proxies for a registry at `port`. Fails if the URL of a proxy is invalid.
     pub fn proxies(&self, port: u16) -> Result<Vec<Proxy>, RegistryError> {
-        let Proxies { http, https, exceptions } = &self.proxies;
+        let Proxies {
+            http,
+            https,
+            exceptions,
+        } = &self.proxies;
         let exceptions = exceptions_for(port, &or_variable(exceptions, "NO_PROXY").unwrap_or_default());
         let http = or_variable(http, "HTTP_PROXY").map(|text| Proxy::http(proxy_url(&text)?).ok());
         let https = or_variable(https, "HTTPS_PROXY").map(|text| Proxy::https(proxy_url(&text)?).ok());
@@ -122,20 +136,32 @@ impl Settings {
         let invalid = || RegistryError::settings(&self.dir.join("daemon.json"), reason);
         let proxies = http.into_iter().chain(https);
         proxies
-            .map(|proxy| Ok(proxy.ok_or_else(invalid)?.no_proxy(NoProxy::from_string(&exceptions))))
+            .map(|proxy| {
+                Ok(proxy
+                    .ok_or_else(invalid)?
+                    .no_proxy(NoProxy::from_string(&exceptions)))
+            })
             .collect()
     }
 }
 
 /// Parses the address of a proxy. Returns `None` for an unknown scheme, with which reqwest would bypass the proxy.
 fn proxy_url(text: &str) -> Option<Url> {
-    let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
+    let url = if text.contains("://") {
+        Url::parse(text)
+    } else {
+        Url::parse(&format!("http://{text}"))
+    };
     url.ok().filter(|url| matches!(url.scheme(), "http" | "https"))
 }
 
 /// Returns the first value that is not empty among `setting` and the environment variable `name` in either case.
 fn or_variable(setting: &str, name: &str) -> Option<String> {
-    let values = [Some(setting.to_owned()), env::var(name).ok(), env::var(name.to_lowercase()).ok()];
+    let values = [
+        Some(setting.to_owned()),
+        env::var(name).ok(),
+        env::var(name.to_lowercase()).ok(),
+    ];
     values.into_iter().flatten().find(|value| !value.is_empty())
 }
 
@@ -172,7 +198,11 @@ fn describe(error: &serde_json::Error) -> String {
     if !error.is_data() {
         return error.to_string();
     }
-    format!("a value has the wrong type at line {} column {}", error.line(), error.column())
+    format!(
+        "a value has the wrong type at line {} column {}",
+        error.line(),
+        error.column()
+    )
 }
 
 fn mirror(text: &str) -> Result<Url, String> {
@@ -199,17 +229,33 @@ mod tests {
             r#"{"insecure-registries": ["a.example", "HTTP://b.example:5000", "10.1.2.3/16", "fd00::/8"]}"#;
         let settings = parse(text).unwrap();
         let hosts = ["a.example", "b.example:5000", "a.example:5000", "b.example"];
-        assert_eq!(hosts.map(|host| settings.lists_insecure(host)), [true, true, false, false]);
-        for (address, expected) in
-            [("10.1.9.9", true), ("fd00::1", true), ("127.0.0.9", true), ("::1", true), ("10.2.0.1", false)]
-        {
-            assert_eq!(settings.is_insecure(address.parse().unwrap()), expected, "{address}");
+        assert_eq!(
+            hosts.map(|host| settings.lists_insecure(host)),
+            [true, true, false, false]
+        );
+        for (address, expected) in [
+            ("10.1.9.9", true),
+            ("fd00::1", true),
+            ("127.0.0.9", true),
+            ("::1", true),
+            ("10.2.0.1", false),
+        ] {
+            assert_eq!(
+                settings.is_insecure(address.parse().unwrap()),
+                expected,
+                "{address}"
+            );
         }
     }
 
     #[test]
     fn files_that_dockerd_accepts_are_accepted() {
-        for text in ["", " \r\n", "\u{feff}{}\r\n", r#"{"registry-mirrors": null, "live-restore": true}"#] {
+        for text in [
+            "",
+            " \r\n",
+            "{}\r\n",
+            r#"{"registry-mirrors": null, "live-restore": true}"#,
+        ] {
             assert!(parse(text).is_ok(), "{text:?}");
         }
     }
@@ -221,10 +267,22 @@ mod tests {
                 r#"{"registry-mirrors": ["mirror.example:5000"]}"#,
                 "\"mirror.example:5000\" in registry-mirrors",
             ),
-            (r#"{"registry-mirrors": ["https://ann:secret@m.example"]}"#, "contains a login"),
-            (r#"{"insecure-registries": ["ftp://a"]}"#, "\"ftp://a\" in insecure-registries"),
-            (r#"{"insecure-registries": ["10.0.0.0/33"]}"#, "\"10.0.0.0/33\" in insecure-registries"),
-            (r#"{"proxies": "http://ann:secret@proxy.example"}"#, "wrong type at line 1"),
+            (
+                r#"{"registry-mirrors": ["https://ann:secret@m.example"]}"#,
+                "contains a login",
+            ),
+            (
+                r#"{"insecure-registries": ["ftp://a"]}"#,
+                "\"ftp://a\" in insecure-registries",
+            ),
+            (
+                r#"{"insecure-registries": ["10.0.0.0/33"]}"#,
+                "\"10.0.0.0/33\" in insecure-registries",
+            ),
+            (
+                r#"{"proxies": "http://ann:secret@proxy.example"}"#,
+                "wrong type at line 1",
+            ),
             ("\n{,}", "line 2"),
         ] {
             let error = parse(text).unwrap_err();
@@ -236,12 +294,18 @@ mod tests {
     fn mistyped_proxy_is_not_bypassed() {
         let settings = parse(r#"{"proxies": {"https-proxy": "htp://ann:secret@proxy.example"}}"#).unwrap();
         let error = settings.proxies(443).unwrap_err().to_string();
-        assert!(error.contains("invalid URL of a proxy") && !error.contains("secret"), "{error}");
+        assert!(
+            error.contains("invalid URL of a proxy") && !error.contains("secret"),
+            "{error}"
+        );
     }
 
     #[test]
     fn proxy_exceptions_follow_go() {
         let converted = exceptions_for(5000, "*.corp.example, reg.example:5000,other.example:443");
-        assert_eq!(converted, format!("{NEVER_PROXIED},corp.example,reg.example,other.example:443"));
+        assert_eq!(
+            converted,
+            format!("{NEVER_PROXIED},corp.example,reg.example,other.example:443")
+        );
     }
 }

@@ -35,7 +35,9 @@ pub fn client_config(dir: &Path) -> Result<ClientConfig, RegistryError> {
     let chains = chains.map_err(|_| RegistryError::settings(dir, no_roots))?;
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| RegistryError::settings(dir, error))?;
-    let config = config.dangerous().with_custom_certificate_verifier(Arc::new(Verifier { chains, trusted }));
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier { chains, trusted }));
     Ok(match client_identity(&files)? {
         Some(identity) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
         None => config.with_no_client_auth(),
@@ -45,7 +47,9 @@ pub fn client_config(dir: &Path) -> Result<ClientConfig, RegistryError> {
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
+        entries => entries?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<_>>()?,
     };
     files.sort();
     Ok(files)
@@ -55,17 +59,21 @@ fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|it| it == extension)
 }
 
-/// Reads a PEM file without the byte order mark, which would hide its first section.
 fn read_pem(path: &Path) -> Result<Vec<u8>, RegistryError> {
-    let bytes = fs::read(path).map_err(|error| RegistryError::settings(path, error))?;
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+    mesh_text::read_file(path)
+        .map(String::into_bytes)
+        .map_err(|error| RegistryError::settings(path, error))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
-    let found: Vec<_> =
-        CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<_, _>>().unwrap_or_default();
+    let found: Vec<_> = CertificateDer::pem_slice_iter(&read_pem(path)?)
+        .collect::<Result<_, _>>()
+        .unwrap_or_default();
     if found.is_empty() {
-        return Err(RegistryError::settings(path, "expected complete certificates in PEM format"));
+        return Err(RegistryError::settings(
+            path,
+            "expected complete certificates in PEM format",
+        ));
     }
     Ok(found)
 }
@@ -78,7 +86,11 @@ fn client_identity(files: &[PathBuf]) -> Result<Option<CertifiedKey>, RegistryEr
             "key",
             "this client certificate has no .key file; a CA certificate needs the extension .crt",
         ),
-        ("key", "cert", "this key has no client certificate with the extension .cert"),
+        (
+            "key",
+            "cert",
+            "this key has no client certificate with the extension .cert",
+        ),
     ] {
         let is_single =
             |path: &&PathBuf| has_extension(path, own) && !files.contains(&path.with_extension(partner));
@@ -86,7 +98,9 @@ fn client_identity(files: &[PathBuf]) -> Result<Option<CertifiedKey>, RegistryEr
             return Err(RegistryError::settings(path, reason));
         }
     }
-    let Some(path) = files.iter().find(|path| has_extension(path, "cert")) else { return Ok(None) };
+    let Some(path) = files.iter().find(|path| has_extension(path, "cert")) else {
+        return Ok(None);
+    };
     let key_path = path.with_extension("key");
     let key = PrivateKeyDer::from_pem_slice(&read_pem(&key_path)?)
         .ok()
@@ -97,7 +111,10 @@ fn client_identity(files: &[PathBuf]) -> Result<Option<CertifiedKey>, RegistryEr
     let identity = CertifiedKey::new(certificates(path)?, key);
     // Other errors mean only that rustls cannot compare the two, as with an X.509 version 1 certificate.
     if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-        return Err(RegistryError::settings(&key_path, "this key does not belong to the client certificate"));
+        return Err(RegistryError::settings(
+            &key_path,
+            "this key does not belong to the client certificate",
+        ));
     }
     Ok(Some(identity))
 }
@@ -111,7 +128,9 @@ struct Verifier {
 }
 
 fn is_valid_at(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
+        return false;
+    };
     let period = parsed.validity().not_before.timestamp()..=parsed.validity().not_after.timestamp();
     i64::try_from(now.as_secs()).is_ok_and(|now| period.contains(&now))
 }
@@ -129,7 +148,8 @@ impl ServerCertVerifier for Verifier {
             verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        self.chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        self.chains
+            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -138,7 +158,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, certificate, signature)
+        self.chains
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -147,7 +168,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, certificate, signature)
+        self.chains
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -50,7 +50,10 @@ impl Transport {
     /// Builds the client, and tries whether an insecure registry uses TLS. Fails if Docker's settings are invalid.
     pub async fn connect(location: &Location, settings: &Settings) -> Result<Self, RegistryError> {
         let Location { name, host, base } = location;
-        let unreachable = |reason: String| RegistryError::Unreachable { registry: name.clone(), reason };
+        let unreachable = |reason: String| RegistryError::Unreachable {
+            registry: name.clone(),
+            reason,
+        };
         let secure =
             Url::parse(&format!("https://{host}")).map_err(|error| unreachable(error.to_string()))?;
         let url = base.clone().unwrap_or(secure);
@@ -64,7 +67,10 @@ impl Transport {
             .read_timeout(READ_TIMEOUT)
             .redirect(Policy::none())
             .no_proxy();
-        builder = settings.proxies(port)?.into_iter().fold(builder, reqwest::ClientBuilder::proxy);
+        builder = settings
+            .proxies(port)?
+            .into_iter()
+            .fold(builder, reqwest::ClientBuilder::proxy);
         let mut is_insecure = settings.lists_insecure(host);
         if !is_insecure && name != mesh_login::HUB {
             let addresses = insecure_addresses(&url, settings).await;
@@ -82,7 +88,11 @@ impl Transport {
         // Never send credentials in plain text, even after a redirect, unless the settings allow plain HTTP.
         builder = builder.https_only(!is_insecure && url.scheme() == "https");
         let client = builder.build().map_err(|error| unreachable(cause(&error)))?;
-        let mut transport = Self { client, name: name.clone(), base: url };
+        let mut transport = Self {
+            client,
+            name: name.clone(),
+            base: url,
+        };
         if is_insecure && base.is_none() && !transport.speaks_tls().await {
             let plain = Url::parse(&format!("http://{host}"));
             transport.base = plain.map_err(|error| unreachable(error.to_string()))?;
@@ -92,7 +102,9 @@ impl Transport {
 
     async fn speaks_tls(&self) -> bool {
         let request = self.client.head(format!("{}v2/", self.base)).send();
-        timeout(CONNECT_TIMEOUT, request).await.is_ok_and(|response| response.is_ok())
+        timeout(CONNECT_TIMEOUT, request)
+            .await
+            .is_ok_and(|response| response.is_ok())
     }
 
     pub fn request(&self, method: Method, url: Url) -> RequestBuilder {
@@ -109,9 +121,13 @@ impl Transport {
         if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
             return Ok(None);
         }
-        let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+        let location = response
+            .headers()
+            .get(LOCATION)
+            .and_then(|value| value.to_str().ok());
         let url = location.and_then(|location| response.url().join(location).ok());
-        url.map(Some).ok_or_else(|| self.broken("a redirect has no valid location"))
+        url.map(Some)
+            .ok_or_else(|| self.broken("a redirect has no valid location"))
     }
 
     /// Reads a whole document. Fails if the connection breaks or the document exceeds `DOCUMENT_MAX`.
@@ -128,7 +144,10 @@ impl Transport {
 
     /// Returns the error for an invalid response.
     pub fn broken(&self, reason: impl Into<String>) -> RegistryError {
-        RegistryError::Broken { registry: self.name.clone(), reason: reason.into() }
+        RegistryError::Broken {
+            registry: self.name.clone(),
+            reason: reason.into(),
+        }
     }
 
     /// Returns the error for a failed connection, with the remedy if a setting is missing.
@@ -161,8 +180,15 @@ impl Transport {
 
 /// Returns those addresses of the host in `url` that are in an insecure network.
 async fn insecure_addresses(url: &Url, settings: &Settings) -> Vec<SocketAddr> {
-    let host =
-        format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
-    let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(host)).await else { return Vec::new() };
-    addresses.filter(|address| settings.is_insecure(address.ip())).collect()
+    let host = format!(
+        "{}:{}",
+        url.host_str().unwrap_or_default(),
+        url.port_or_known_default().unwrap_or_default()
+    );
+    let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(host)).await else {
+        return Vec::new();
+    };
+    addresses
+        .filter(|address| settings.is_insecure(address.ip()))
+        .collect()
 }

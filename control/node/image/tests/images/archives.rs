@@ -42,13 +42,17 @@ impl Layer {
     }
 
     pub fn xattr(mut self, path: &str, content: &str, name: &str, value: &[u8]) -> Self {
-        self.0.append_pax_extensions([(format!("SCHILY.xattr.{name}").as_str(), value)]).unwrap();
+        self.0
+            .append_pax_extensions([(format!("SCHILY.xattr.{name}").as_str(), value)])
+            .unwrap();
         self.file(path, content)
     }
 
     /// Adds PAX records that apply to the next entry.
     pub fn pax(mut self, records: &[(&str, &str)]) -> Self {
-        self.0.append_pax_extensions(records.iter().map(|(key, value)| (*key, value.as_bytes()))).unwrap();
+        self.0
+            .append_pax_extensions(records.iter().map(|(key, value)| (*key, value.as_bytes())))
+            .unwrap();
         self
     }
 
@@ -57,12 +61,16 @@ impl Layer {
     }
 
     pub fn link(mut self, path: &str, target: &str) -> Self {
-        self.0.append_link(&mut header(EntryType::Symlink, 0, 0o777), path, target).unwrap();
+        self.0
+            .append_link(&mut header(EntryType::Symlink, 0, 0o777), path, target)
+            .unwrap();
         self
     }
 
     pub fn hard_link(mut self, path: &str, target: &str) -> Self {
-        self.0.append_link(&mut header(EntryType::Link, 0, 0o644), path, target).unwrap();
+        self.0
+            .append_link(&mut header(EntryType::Link, 0, 0o644), path, target)
+            .unwrap();
         self
     }
 
@@ -137,7 +145,11 @@ pub fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for (path, content) in files {
         archive
-            .append_data(&mut header(EntryType::Regular, content.len() as u64, 0o644), path, *content)
+            .append_data(
+                &mut header(EntryType::Regular, content.len() as u64, 0o644),
+                path,
+                *content,
+            )
             .unwrap();
     }
     archive.into_inner().unwrap()
@@ -145,11 +157,16 @@ pub fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
 
 /// Returns an archive in the format of `docker save`, with the layers before the manifest.
 pub fn docker_archive(config: &str, layers: &[&Vec<u8>], references: &[&str]) -> Vec<u8> {
-    let names: Vec<_> = (0..layers.len()).map(|number| format!("{number}/layer.tar")).collect();
+    let names: Vec<_> = (0..layers.len())
+        .map(|number| format!("{number}/layer.tar"))
+        .collect();
     let name = format!("{}.json", Digest::of(config.as_bytes()).hex());
     let manifest = json!([{"Config": name, "RepoTags": references, "Layers": names}]).to_string();
-    let mut files: Vec<(&str, &[u8])> =
-        names.iter().zip(layers).map(|(name, layer)| (name.as_str(), layer.as_slice())).collect();
+    let mut files: Vec<(&str, &[u8])> = names
+        .iter()
+        .zip(layers)
+        .map(|(name, layer)| (name.as_str(), layer.as_slice()))
+        .collect();
     files.push((&name, config.as_bytes()));
     files.push(("manifest.json", manifest.as_bytes()));
     tar_of(&files)
@@ -178,6 +195,10 @@ pub fn oci_layout(reference: &str, images: &[(&str, String, Vec<u8>)]) -> Vec<u8
     descriptor["annotations"] = json!({"io.containerd.image.name": reference});
     let top = json!({"schemaVersion": 2, "manifests": [descriptor]}).to_string();
     let mut files: Vec<(&str, &[u8])> = vec![("index.json", top.as_bytes())];
-    files.extend(blobs.iter().map(|(path, content)| (path.as_str(), content.as_slice())));
+    files.extend(
+        blobs
+            .iter()
+            .map(|(path, content)| (path.as_str(), content.as_slice())),
+    );
     tar_of(&files)
 }

@@ -25,7 +25,10 @@ fn corrupt_reference_does_not_affect_other_references() {
     assert_eq!(found(), [Some(ids[0]), None, Some(ids[2])]);
     store.lock().unwrap().tag(&ids[1].hex(), "b:1").unwrap();
     assert_eq!(found(), ids.map(Some));
-    assert_eq!(fs::read_to_string(path.with_added_extension("corrupt-1")).unwrap(), damaged);
+    assert_eq!(
+        fs::read_to_string(path.with_added_extension("corrupt-1")).unwrap(),
+        damaged
+    );
 }
 
 #[test]
@@ -34,10 +37,25 @@ fn layers_of_corrupt_image_are_kept_while_it_is_in_use() {
     let [damaged, intact] = ["a", "b"].map(|name| load(&store, name));
     let file = store.resolve("a:1").unwrap().layers[0].join("a");
     fs::write(dir.path().join("images/images").join(damaged.hex()), "").unwrap();
-    assert!(matches!(store.resolve("a:1"), Err(ImageError::NoSuchImage { .. })));
-    assert_eq!(store.list().unwrap().iter().map(|image| image.id).collect::<Vec<_>>(), [intact]);
+    assert!(matches!(
+        store.resolve("a:1"),
+        Err(ImageError::NoSuchImage { .. })
+    ));
+    assert_eq!(
+        store
+            .list()
+            .unwrap()
+            .iter()
+            .map(|image| image.id)
+            .collect::<Vec<_>>(),
+        [intact]
+    );
     store.clean().unwrap();
-    store.lock().unwrap().prune(false, &InUse::from([(damaged, "web.1".to_owned())])).unwrap();
+    store
+        .lock()
+        .unwrap()
+        .prune(false, &InUse::from([(damaged, "web.1".to_owned())]))
+        .unwrap();
     assert!(file.exists());
     store.lock().unwrap().prune(false, &InUse::new()).unwrap();
     assert!(!file.exists() && store.find("a:1").is_err());

@@ -25,8 +25,19 @@ fn image_store_is_modified_in_loop_until_this_process_is_killed() {
         for file in 0..20 {
             layer = layer.file(&format!("{number}/{file}"), "content");
         }
-        store.import(layer.build().as_slice(), Some(&format!("app:{}", number % 3)), &[], "").unwrap();
-        store.lock().unwrap().prune(number % 5 == 0, &InUse::new()).unwrap();
+        store
+            .import(
+                layer.build().as_slice(),
+                Some(&format!("app:{}", number % 3)),
+                &[],
+                "",
+            )
+            .unwrap();
+        store
+            .lock()
+            .unwrap()
+            .prune(number % 5 == 0, &InUse::new())
+            .unwrap();
         // Notify the parent process that it may now kill this child. Wait until the second iteration, because the first
         // iteration prunes every image. The parent needs at least one image to check after the kill.
         if number == 1 {
@@ -64,8 +75,15 @@ fn image_store_has_no_partial_images_after_sigkill() {
         let mut layers = BTreeSet::new();
         for image in store.list().unwrap() {
             let found = store.resolve(&image.id.to_string()).unwrap();
-            let files = std::fs::read_dir(&found.layers[0]).unwrap().map(|entry| entry.unwrap().path());
-            assert_eq!(files.map(|files| std::fs::read_dir(files).unwrap().count()).sum::<usize>(), 20);
+            let files = std::fs::read_dir(&found.layers[0])
+                .unwrap()
+                .map(|entry| entry.unwrap().path());
+            assert_eq!(
+                files
+                    .map(|files| std::fs::read_dir(files).unwrap().count())
+                    .sum::<usize>(),
+                20
+            );
             layers.extend(found.layers);
             let mut saved = Vec::new();
             store.save(&[image.id.to_string()], &mut saved).unwrap();

@@ -3,7 +3,7 @@
 mod settings;
 mod transfers;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -20,6 +20,7 @@ use futures_util::stream;
 use mesh_image::registry::{ImageName, Registry, RegistryError};
 use mesh_image::{Descriptor, Digest, ImageError};
 use mesh_login::Login;
+use parking_lot::Mutex;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -37,18 +38,27 @@ impl Server {
         let server = Self::at(listener.local_addr().unwrap().to_string());
         let requests = Arc::clone(&server.requests);
         let record = move |request: Request, next: Next| {
-            let authorization = request.headers().get("authorization").map_or("", |it| it.to_str().unwrap());
+            let authorization = request
+                .headers()
+                .get("authorization")
+                .map_or("", |it| it.to_str().unwrap());
             let line = format!("{} {} {authorization}", request.method(), request.uri().path());
-            requests.lock().unwrap().push(line.trim_end().to_owned());
+            requests.lock().push(line.trim_end().to_owned());
             next.run(request)
         };
-        let routes = Router::new().fallback_service(routes(&server.host)).layer(from_fn(record));
+        let routes = Router::new()
+            .fallback_service(routes(&server.host))
+            .layer(from_fn(record));
         tokio::spawn(async move { axum::serve(listener, routes).await });
         server
     }
 
     fn at(host: String) -> Self {
-        Self { host, settings: tempfile::tempdir().unwrap(), requests: Arc::default() }
+        Self {
+            host,
+            settings: tempfile::tempdir().unwrap(),
+            requests: Arc::default(),
+        }
     }
 
     fn configure(&self, settings: &serde_json::Value) {
@@ -61,7 +71,7 @@ impl Server {
 
     /// Returns the method, the path and the `Authorization` header of each request so far.
     fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 
     fn open(&self, image: &str, login: Option<Login>) -> Registry {
@@ -84,7 +94,11 @@ async fn download(registry: &Registry, layer: &Descriptor) -> Result<Vec<u8>, Re
 }
 
 fn login(password: &str) -> Login {
-    Login { username: "ann".into(), password: password.into(), ..Login::default() }
+    Login {
+        username: "ann".into(),
+        password: password.into(),
+        ..Login::default()
+    }
 }
 
 const LAYER: &[u8] = b"a layer";
@@ -98,7 +112,10 @@ fn manifest() -> String {
 /// Returns the HTTP routes of a fake registry that serves the same image under every name, without a login.
 fn public_image() -> Router {
     let serve = async |Path(path): Path<String>| {
-        let digest = [("docker-content-digest", Digest::of(manifest().as_bytes()).to_string())];
+        let digest = [(
+            "docker-content-digest",
+            Digest::of(manifest().as_bytes()).to_string(),
+        )];
         if path.contains("/manifests/") {
             (digest, manifest()).into_response()
         } else {
@@ -113,7 +130,10 @@ fn image(host: &str) -> Router {
     let realm =
         format!("Bearer realm=\"http://{host}/token\",service=\"here\",scope=\"repository:app:pull\"");
     let serve = async move |Path(path): Path<String>, headers: HeaderMap| -> Response {
-        if headers.get("authorization").is_none_or(|value| value != "Bearer good") {
+        if headers
+            .get("authorization")
+            .is_none_or(|value| value != "Bearer good")
+        {
             return (StatusCode::UNAUTHORIZED, [("www-authenticate", realm)]).into_response();
         }
         match path.as_str() {
@@ -130,12 +150,17 @@ fn image(host: &str) -> Router {
         let known = format!("Basic {}", STANDARD.encode("ann:secret"));
         let scope = ("scope".to_owned(), "repository:app:pull".to_owned());
         if headers.get("authorization").is_none_or(|value| *value != known) || !query.contains(&scope) {
-            return (StatusCode::UNAUTHORIZED, r#"{"details":"incorrect username or password"}"#)
+            return (
+                StatusCode::UNAUTHORIZED,
+                r#"{"details":"incorrect username or password"}"#,
+            )
                 .into_response();
         }
         r#"{"token":"good"}"#.into_response()
     };
-    Router::new().route("/v2/{*path}", get(serve)).route("/token", get(token))
+    Router::new()
+        .route("/v2/{*path}", get(serve))
+        .route("/token", get(token))
 }
 
 #[tokio::test]
@@ -150,10 +175,17 @@ async fn pull_requires_valid_credentials() {
     // Request the image as `TAG@IMAGE_ID`. A registry cannot look up an image by ID. The client therefore fetches the
     // manifest by tag and then verifies the image ID.
     let by_id = |id: &[u8]| format!("app:1@{}", Digest::of(id));
-    let found = server.open(&by_id(CONFIG), Some(login("secret"))).manifests().await.unwrap();
+    let found = server
+        .open(&by_id(CONFIG), Some(login("secret")))
+        .manifests()
+        .await
+        .unwrap();
     assert_eq!(found, chain);
     let other = server.refusal(&by_id(b"other"), Some(login("secret"))).await;
-    assert!(matches!(other, RegistryError::Image(ImageError::Digest { .. })), "{other}");
+    assert!(
+        matches!(other, RegistryError::Image(ImageError::Digest { .. })),
+        "{other}"
+    );
 
     for wrong in [None, Some(login("guess"))] {
         let denied = server.refusal("app:1", wrong).await;
@@ -164,7 +196,9 @@ async fn pull_requires_valid_credentials() {
     }
     let missing = server.refusal("app:2", Some(login("secret"))).await;
     assert!(
-        missing.to_string().ends_with("app:2 not found: manifest unknown: manifest unknown"),
+        missing
+            .to_string()
+            .ends_with("app:2 not found: manifest unknown: manifest unknown"),
         "{missing}"
     );
 }
@@ -172,7 +206,9 @@ async fn pull_requires_valid_credentials() {
 #[tokio::test]
 async fn invalid_and_oversized_manifests_are_rejected() {
     let endless = || {
-        Body::from_stream(stream::repeat_with(|| Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1 << 16]))))
+        Body::from_stream(stream::repeat_with(|| {
+            Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1 << 16]))
+        }))
     };
     let server = Server::start(move |_| {
         let manifests = async move |Path(tag): Path<String>| match tag.as_str() {
@@ -202,10 +238,16 @@ async fn hung_or_stopped_registry_is_reported_unreachable() {
     let hangs = server.open("app", None);
     tokio::time::pause();
     let begun = tokio::time::Instant::now();
-    assert!(matches!(hangs.manifests().await, Err(RegistryError::Unreachable { .. })));
+    assert!(matches!(
+        hangs.manifests().await,
+        Err(RegistryError::Unreachable { .. })
+    ));
     assert!(begun.elapsed() <= Duration::from_mins(1));
     tokio::time::resume();
     drop(listener);
     let away = server.refusal("app", None).await.to_string();
-    assert!(away.starts_with(&format!("registry {} is unreachable: ", server.host)), "{away}");
+    assert!(
+        away.starts_with(&format!("registry {} is unreachable: ", server.host)),
+        "{away}"
+    );
 }

@@ -31,12 +31,16 @@ fn main() -> ExitCode {
             _ => usage(),
         };
     }
-    let [verb, dir, prefix, launches] = args.as_slice() else { return usage() };
+    let [verb, dir, prefix, launches] = args.as_slice() else {
+        return usage();
+    };
     let (Some("churn"), Some(prefix), Some(launches)) = (verb.to_str(), prefix.to_str(), launches.to_str())
     else {
         return usage();
     };
-    let Ok(launches) = serde_json::from_str(launches) else { return usage() };
+    let Ok(launches) = serde_json::from_str(launches) else {
+        return usage();
+    };
     match churn(Path::new(dir), prefix, launches) {
         Ok(never) => match never {},
         Err(error) => {
@@ -56,16 +60,27 @@ fn parent() -> ExitCode {
 
 /// Spawns a child that never exits, and returns without waiting.
 fn leave() -> ExitCode {
-    if spawn_paused_child().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if spawn_paused_child().is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn spawn_paused_child() -> std::io::Result<std::process::Child> {
-    std::process::Command::new("/proc/self/exe").arg("pause").process_group(0).spawn()
+    std::process::Command::new("/proc/self/exe")
+        .arg("pause")
+        .process_group(0)
+        .spawn()
 }
 
 fn copy() -> ExitCode {
     let copied = std::io::copy(&mut std::io::stdin(), &mut std::io::stdout());
-    if copied.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if copied.is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn pause() -> ExitCode {
@@ -86,7 +101,10 @@ fn churn(
     prefix: &str,
     launches: Vec<TaskLaunch>,
 ) -> Result<std::convert::Infallible, Box<dyn std::error::Error>> {
-    let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let tokio = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     tokio.block_on(async {
         let runtime = NativeRuntime::open(NativeConfig {
             run_dir: dir.join("run"),

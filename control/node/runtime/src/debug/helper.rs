@@ -37,10 +37,16 @@ const EXIT_KILLED: u8 = 137;
 
 /// Runs the `debug` subcommand. The process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let command: Vec<_> = args.into_iter().filter_map(|word| CString::new(word.into_vec()).ok()).collect();
+    let command: Vec<_> = args
+        .into_iter()
+        .filter_map(|word| CString::new(word.into_vec()).ok())
+        .collect();
     let blocked = SigSet::all().thread_block().map_err(io::Error::from);
-    let result =
-        blocked.and_then(|()| command.first().map_or_else(idle, |program| supervise(program, &command)));
+    let result = blocked.and_then(|()| {
+        command
+            .first()
+            .map_or_else(idle, |program| supervise(program, &command))
+    });
     ExitCode::from(result.unwrap_or_else(|error| {
         eprintln!("debug: {error}");
         NOT_TRIED

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use mesh_process::essential;
 use tokio::time::{sleep, timeout};
 
@@ -16,6 +16,7 @@ use crate::native::mounts::renew_api_socket;
 use crate::netns;
 use crate::state_file::missing_if_corrupt;
 use crate::task::RunState;
+use crate::task_table::EXIT_KILLED;
 
 /// Maximum time to wait at startup for the exit status of a task that exited while no daemon was running.
 const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,9 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
     for task in known_tasks(inner)? {
         let dir = inner.task_dir(task);
-        if let Some(record) = missing_if_corrupt(dir.record(), "removing the task")?
+        if let Some(mut record) = missing_if_corrupt(dir.record(), "removing the task")?
             && let Some(state) = state_of(inner, &dir, &record).await?
         {
+            record.launch.complete(&mut record.prepared.local_data);
             let entry = inner.tasks.adopt(record, state, dir.times());
             entry.recall_stop(dir.path());
             match entry.state() {
@@ -41,7 +43,10 @@ pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
         }
         // The task cannot be recovered, so remove its directory and network namespace. `sweep` removes its container
         // later.
-        for error in [dir.remove().err(), netns::remove(&inner.netns(task)).err()].into_iter().flatten() {
+        for error in [dir.remove().err(), netns::remove(&inner.netns(task)).err()]
+            .into_iter()
+            .flatten()
+        {
             tracing::warn!(%task, %error, "failed to remove the leftovers of a task");
         }
     }
@@ -51,7 +56,10 @@ pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
 fn known_tasks(inner: &Inner) -> Result<Vec<TaskId>, RuntimeError> {
     let path = &inner.config.shared_dir;
     let entries = fs::read_dir(path).map_err(RuntimeError::io("list", path))?;
-    Ok(entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+    Ok(entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect())
 }
 
 /// Returns the current state of a task and restores its mounts.
@@ -63,15 +71,26 @@ async fn state_of(
     dir: &TaskDir,
     record: &TaskRecord,
 ) -> Result<Option<RunState>, RuntimeError> {
-    let running = RunState::Running { pid: record.process.pid };
-    if record.process.open().map_err(RuntimeError::io("open a pidfd for task", dir.path()))?.is_none() {
+    let running = RunState::Running {
+        pid: record.process.pid,
+    };
+    if record
+        .process
+        .open()
+        .map_err(RuntimeError::io("open a pidfd for task", dir.path()))?
+        .is_none()
+    {
         if !dir.is_started() {
             return Ok(None);
         }
         let code = timeout(EXIT_CODE_TIMEOUT, exit_watcher::exit_code(&inner.engine, record)).await;
-        // If the Docker Engine does not return the exit code in time, report the task as running. The caller then
-        // starts an exit watcher, which keeps polling for the code.
-        return Ok(Some(code.map_or(running, |code| RunState::Exited { code })));
+        return Ok(Some(match code {
+            Ok(code) => RunState::Exited { code },
+            // The machine has rebooted, so the code means nothing. The agent must see at once that the task is lost.
+            Err(_) if !record.prepared.netns.exists() => RunState::Exited { code: EXIT_KILLED },
+            // The caller starts an exit watcher for a running task, which keeps polling for the code.
+            Err(_) => running,
+        }));
     }
     if !netns::is_mounted(&record.prepared.netns) {
         // The bind mount of the task's network namespace was lost when the previous daemon's mount namespace was
@@ -106,8 +125,13 @@ async fn sweep(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
     let mut last = Ok(());
     for OwnContainer { id, task } in inner.engine.own_containers(None).await? {
         let held = Arc::clone(inner);
-        let remove =
-            async move { if held.tasks.get(task).is_ok() { Ok(()) } else { held.engine.remove(&id).await } };
+        let remove = async move {
+            if held.tasks.get(task).is_ok() {
+                Ok(())
+            } else {
+                held.engine.remove(&id).await
+            }
+        };
         last = inner.tasks.exclusive(task, remove).await.and(last);
     }
     last

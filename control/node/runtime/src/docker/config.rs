@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 /// Label that holds the task ID, as in Swarm.
 pub const LABEL_TASK: &str = "com.docker.swarm.task.id";
-pub use mesh_core::label::DATA_DIR as LABEL_OWNER;
+pub use mesh_model::label::DATA_DIR as LABEL_OWNER;
 
 /// The Docker Engine's socket and the directories that the Docker runtime uses.
 #[derive(Debug, Clone)]

@@ -36,9 +36,12 @@ const SPECIAL: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 << 20
 /// Returns the metadata of a path in the container. Fails with `CopyFailure::NotFound` if the path does not exist.
 pub async fn stat(engine: &Engine, task: &TaskRecord, path: &str) -> Result<FileInfo, RuntimeError> {
     let container = &task.prepared.container_id;
-    let options = ContainerArchiveInfoOptions { path: path.to_owned() };
-    let response =
-        engine.call(async |docker| docker.get_container_archive_info(container, Some(options)).await).await;
+    let options = ContainerArchiveInfoOptions {
+        path: path.to_owned(),
+    };
+    let response = engine
+        .call(async |docker| docker.get_container_archive_info(container, Some(options)).await)
+        .await;
     response.map(info).map_err(|error| match error {
         // Build the "not found" message locally. The request was a HEAD request, so the Docker Engine's response has no
         // body with an error text.
@@ -59,7 +62,9 @@ pub async fn read(
     let found = stat(engine, task, path).await?;
     let (sender, archive) = transfer::channel();
     let (engine, container) = (engine.clone(), task.prepared.container_id.clone());
-    let options = DownloadFromContainerOptions { path: path.to_owned() };
+    let options = DownloadFromContainerOptions {
+        path: path.to_owned(),
+    };
     tokio::spawn(async move {
         let request = async |docker: Docker| {
             let mut parts = pin!(docker.download_from_container(&container, Some(options)));
@@ -93,20 +98,32 @@ pub async fn write(
 }
 
 fn info(found: PathStatResponse) -> FileInfo {
-    let modified = found.modification_time.and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let modified = found
+        .modification_time
+        .and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let modified = modified.unwrap_or_default();
     FileInfo {
         name: found.name,
         size: u64::try_from(found.size).unwrap_or(0),
         mode: unix_mode(found.file_mode),
-        modified: (modified.as_second(), u32::try_from(modified.subsec_nanosecond()).unwrap_or(0)),
+        modified: (
+            modified.as_second(),
+            u32::try_from(modified.subsec_nanosecond()).unwrap_or(0),
+        ),
         target: (!found.link_target.is_empty()).then(|| PathBuf::from(found.link_target)),
     }
 }
 
 fn unix_mode(go: u32) -> u32 {
-    let kind = KINDS.iter().find(|(flag, _)| go & flag != 0).map_or(0o100_000, |(_, kind)| *kind);
-    let special: u32 = SPECIAL.iter().filter(|(flag, _)| go & flag != 0).map(|(_, bit)| bit).sum();
+    let kind = KINDS
+        .iter()
+        .find(|(flag, _)| go & flag != 0)
+        .map_or(0o100_000, |(_, kind)| *kind);
+    let special: u32 = SPECIAL
+        .iter()
+        .filter(|(flag, _)| go & flag != 0)
+        .map(|(_, bit)| bit)
+        .sum();
     kind | special | go & 0o777
 }
 

@@ -11,8 +11,8 @@ use bollard::models::{
     MountBindOptions, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
     ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
-use mesh_core::label;
-use mesh_core::spec::{self, MountSource, Propagation, Seccomp};
+use mesh_model::label;
+use mesh_model::spec::{self, MountSource, Propagation, Seccomp};
 
 use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
 use super::gate;
@@ -31,7 +31,10 @@ pub struct Binding {
 
 impl Binding {
     pub fn new(source: &Path, target: &str) -> Self {
-        Self { source: source.to_string_lossy().into_owned(), target: target.to_owned() }
+        Self {
+            source: source.to_string_lossy().into_owned(),
+            target: target.to_owned(),
+        }
     }
 }
 
@@ -66,7 +69,10 @@ pub fn container(
         stop_signal: launch.stop_signal.map(|signal| signal.to_string()),
         stop_timeout: Some(signed(launch.stop_grace_period.as_secs())),
         // Disable the Docker Engine's health checks, because meshd runs the checks itself.
-        healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
+        healthcheck: Some(HealthConfig {
+            test: Some(vec!["NONE".to_owned()]),
+            ..HealthConfig::default()
+        }),
         host_config: Some(HostConfig {
             log_config: Some(log_config(log_driver)),
             ..host_config(launch, bindings, config)
@@ -87,15 +93,30 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
     let options = &launch.options;
     let limit = |amount: u64| (amount != 0).then(|| signed(amount));
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
-    let no = RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None };
+    let no = RestartPolicy {
+        name: Some(RestartPolicyNameEnum::NO),
+        maximum_retry_count: None,
+    };
     let no_dumps = default_core_limit();
-    let no_dumps = options.ulimits.iter().all(|limit| limit.name != no_dumps.name).then_some(no_dumps);
-    let ulimits = options.ulimits.iter().chain(&no_dumps).map(|limit| ResourcesUlimits {
-        name: Some(limit.name.clone()),
-        soft: Some(limit.soft),
-        hard: Some(limit.hard),
-    });
-    let binds: Vec<_> = options.mounts.iter().filter_map(|own| creating_bind(own, config)).collect();
+    let no_dumps = options
+        .ulimits
+        .iter()
+        .all(|limit| limit.name != no_dumps.name)
+        .then_some(no_dumps);
+    let ulimits = options
+        .ulimits
+        .iter()
+        .chain(&no_dumps)
+        .map(|limit| ResourcesUlimits {
+            name: Some(limit.name.clone()),
+            soft: Some(limit.soft),
+            hard: Some(limit.hard),
+        });
+    let binds: Vec<_> = options
+        .mounts
+        .iter()
+        .filter_map(|own| creating_bind(own, config))
+        .collect();
     let own = options
         .mounts
         .iter()
@@ -135,10 +156,15 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
 fn log_config(driver: spec::LogDriver) -> HostConfigLogConfig {
     let mut options: HashMap<String, String> = driver.options.into_iter().collect();
     if driver.name == "json-file" && !options.contains_key("max-size") {
-        options.entry("max-file".to_owned()).or_insert_with(|| "5".to_owned());
+        options
+            .entry("max-file".to_owned())
+            .or_insert_with(|| "5".to_owned());
         options.insert("max-size".to_owned(), "20m".to_owned());
     }
-    HostConfigLogConfig { typ: Some(driver.name), config: Some(options) }
+    HostConfigLogConfig {
+        typ: Some(driver.name),
+        config: Some(options),
+    }
 }
 
 /// Returns the task's security settings in the notation of `docker run --security-opt`.
@@ -155,17 +181,31 @@ fn security_options(launch: &TaskLaunch) -> Vec<String> {
         ("apparmor", security.apparmor_profile.as_deref()),
         ("label", launch.labels.get(label::SELINUX).map(String::as_str)),
     ];
-    settings.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))).collect()
+    settings
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", value?)))
+        .collect()
 }
 
 /// Returns a bind mount that creates its source in the notation of `docker run --volume`, because engines before
 /// version 23 ignore `CreateMountpoint`. Returns `None` for other mounts, and for paths that the notation cannot hold.
 fn creating_bind(mount: &spec::Mount, config: &DockerConfig) -> Option<String> {
-    let MountSource::Bind { path, propagation, create: true } = &mount.source else { return None };
+    let MountSource::Bind {
+        path,
+        propagation,
+        create: true,
+    } = &mount.source
+    else {
+        return None;
+    };
     if is_api(Path::new(path), &config.api_socket) || path.contains(':') || mount.target.contains(':') {
         return None;
     }
-    let bind = format!("{path}:{}:{}", mount.target, if mount.read_only { "ro" } else { "rw" });
+    let bind = format!(
+        "{path}:{}:{}",
+        mount.target,
+        if mount.read_only { "ro" } else { "rw" }
+    );
     Some(if *propagation == Propagation::RPrivate {
         bind
     } else {
@@ -184,12 +224,23 @@ fn bind_mount(binding: Binding) -> Mount {
 }
 
 fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
-    let common =
-        Mount { target: Some(mount.target.clone()), read_only: Some(mount.read_only), ..Mount::default() };
+    let common = Mount {
+        target: Some(mount.target.clone()),
+        read_only: Some(mount.read_only),
+        ..Mount::default()
+    };
     match &mount.source {
-        MountSource::Bind { path, propagation, create } => {
+        MountSource::Bind {
+            path,
+            propagation,
+            create,
+        } => {
             let is_api = is_api(Path::new(path), &config.api_socket);
-            let source = if is_api { config.api_socket.display().to_string() } else { path.clone() };
+            let source = if is_api {
+                config.api_socket.display().to_string()
+            } else {
+                path.clone()
+            };
             // Omit the propagation mode if it is the default, `rprivate`. The Docker Engine rejects an explicit
             // `rprivate` if the mount source contains the engine's data directory, for example if the source is `/`.
             let propagation = Some(*propagation).filter(|mode| *mode != Propagation::RPrivate);
@@ -199,9 +250,21 @@ fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
                 ..MountBindOptions::default()
             };
             let bind_options = Some(options).filter(|options| *options != MountBindOptions::default());
-            Mount { typ: Some(MountType::BIND), source: Some(source), bind_options, ..common }
+            Mount {
+                typ: Some(MountType::BIND),
+                source: Some(source),
+                bind_options,
+                ..common
+            }
         }
-        MountSource::Volume { name, driver, driver_options, labels, no_copy, subpath } => {
+        MountSource::Volume {
+            name,
+            driver,
+            driver_options,
+            labels,
+            no_copy,
+            subpath,
+        } => {
             let driver = MountVolumeOptionsDriverConfig {
                 name: (!driver.is_empty()).then(|| driver.clone()),
                 options: Some(driver_options.clone().into_iter().collect()),
@@ -214,7 +277,9 @@ fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
             };
             Mount {
                 typ: Some(MountType::VOLUME),
-                source: name.as_ref().map(|name| format!("{}{name}", config.volume_prefix)),
+                source: name
+                    .as_ref()
+                    .map(|name| format!("{}{name}", config.volume_prefix)),
                 volume_options: Some(volume),
                 ..common
             }
@@ -225,7 +290,11 @@ fn mount(mount: &spec::Mount, config: &DockerConfig) -> Mount {
                 mode: mode.map(i64::from),
                 options: None,
             };
-            Mount { typ: Some(MountType::TMPFS), tmpfs_options: Some(tmpfs), ..common }
+            Mount {
+                typ: Some(MountType::TMPFS),
+                tmpfs_options: Some(tmpfs),
+                ..common
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bollard::errors::Error as BollardError;
@@ -18,15 +18,15 @@ use bollard::query_parameters::{
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures_util::TryStreamExt;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use nix::libc::{SIGHUP, SIGUSR1, SIGUSR2};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use parking_lot::Mutex;
 
 use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
 use super::image_pull::refusal_status;
 use super::image_records::ImageRecords;
 use crate::error::{Origin, RuntimeError};
-use crate::mutex::locked;
 
 /// Maximum time to wait for the start of a response, in seconds. Starting a container is slow on a busy disk.
 const TIMEOUT: u64 = 60;
@@ -120,13 +120,13 @@ impl Engine {
 
     /// Returns the cached client, or connects and negotiates the API version.
     async fn client(&self) -> Result<Docker, BollardError> {
-        if let Some(client) = &*locked(&self.client) {
+        if let Some(client) = &*self.client.lock() {
             return Ok(client.clone());
         }
         let socket = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&socket, TIMEOUT, API_DEFAULT_VERSION)?;
         let client = client.negotiate_version().await?;
-        *locked(&self.client) = Some(client.clone());
+        *self.client.lock() = Some(client.clone());
         Ok(client)
     }
 
@@ -147,7 +147,8 @@ impl Engine {
         &self,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, RuntimeError> {
-        self.call(|docker| request(docker.with_timeout(ARCHIVE_TIMEOUT))).await
+        self.call(|docker| request(docker.with_timeout(ARCHIVE_TIMEOUT)))
+            .await
     }
 
     fn error(&self, error: &BollardError) -> RuntimeError {
@@ -157,11 +158,15 @@ impl Engine {
             other => {
                 // Discard the cached client, so that the next request negotiates the API version again. A restarted
                 // engine may have a different version.
-                *locked(&self.client) = None;
+                *self.client.lock() = None;
                 return self.connection_error(other);
             }
         };
-        RuntimeError::Engine { status, reason: reason.clone(), origin: origin_of(status, reason) }
+        RuntimeError::Engine {
+            status,
+            reason: reason.clone(),
+            origin: origin_of(status, reason),
+        }
     }
 
     /// Returns the error for a request that got no valid response from the engine.
@@ -175,12 +180,16 @@ impl Engine {
         let reason = format!(
             "request to the Docker Engine at {socket} failed: {cause}; check that dockerd is running"
         );
-        RuntimeError::Engine { status: UNAVAILABLE, reason, origin: Origin::Node }
+        RuntimeError::Engine {
+            status: UNAVAILABLE,
+            reason,
+            origin: Origin::Node,
+        }
     }
 
     /// Returns the engine's settings. They are cached, because the engine runs several programs for each `info` request.
     pub async fn settings(&self) -> Result<Settings, RuntimeError> {
-        let cached = locked(&self.settings).clone();
+        let cached = self.settings.lock().clone();
         if let Some((_, settings)) = cached.filter(|(read_at, _)| read_at.elapsed() < SETTINGS_LIFETIME) {
             return Ok(settings);
         }
@@ -195,27 +204,36 @@ impl Engine {
                 .flatten()
                 .any(|it| it == CONTAINERD_STORE),
         };
-        *locked(&self.settings) = Some((Instant::now(), settings.clone()));
+        *self.settings.lock() = Some((Instant::now(), settings.clone()));
         Ok(settings)
     }
 
     /// Creates a container and returns its ID.
     pub async fn create(&self, name: &str, body: ContainerCreateBody) -> Result<String, RuntimeError> {
-        let options = CreateContainerOptions { name: Some(name.to_owned()), ..Default::default() };
+        let options = CreateContainerOptions {
+            name: Some(name.to_owned()),
+            ..Default::default()
+        };
         let create = async |docker: Docker| {
-            docker.with_timeout(CREATE_TIMEOUT).create_container(Some(options), body).await
+            docker
+                .with_timeout(CREATE_TIMEOUT)
+                .create_container(Some(options), body)
+                .await
         };
         Ok(self.call(create).await?.id)
     }
 
     pub async fn start(&self, id: &str) -> Result<(), RuntimeError> {
-        self.call(async |docker| docker.start_container(id, None::<StartContainerOptions>).await).await
+        self.call(async |docker| docker.start_container(id, None::<StartContainerOptions>).await)
+            .await
     }
 
     /// Returns the state of a container, or `None` if the container does not exist.
     pub async fn state(&self, id: &str) -> Result<Option<ContainerState>, RuntimeError> {
         let none = None::<InspectContainerOptions>;
-        let found = self.call(async |docker| found(docker.inspect_container(id, none).await)).await?;
+        let found = self
+            .call(async |docker| found(docker.inspect_container(id, none).await))
+            .await?;
         Ok(found.map(|container| container.state.unwrap_or_default()))
     }
 
@@ -229,24 +247,41 @@ impl Engine {
             until: Some(format!("{}.{:09}", now.as_secs(), now.subsec_nanos())),
             filters: Some(HashMap::from([("container".to_owned(), vec![id.to_owned()])])),
         };
-        let mut events: Vec<EventMessage> =
-            self.call(async |docker| docker.events(Some(options)).try_collect().await).await?;
+        let mut events: Vec<EventMessage> = self
+            .call(async |docker| docker.events(Some(options)).try_collect().await)
+            .await?;
         // These signals usually request a reload or a status report.
         let harmless = [SIGHUP, SIGUSR1, SIGUSR2].map(Some);
-        let signal =
-            |event: &EventMessage| event.actor.as_ref()?.attributes.as_ref()?.get("signal")?.parse().ok();
+        let signal = |event: &EventMessage| {
+            event
+                .actor
+                .as_ref()?
+                .attributes
+                .as_ref()?
+                .get("signal")?
+                .parse()
+                .ok()
+        };
         events.retain(|event| !harmless.contains(&signal(event)));
         let has = |action| events.iter().any(|event| event.action.as_deref() == Some(action));
         if has("die") || has("kill") {
             return Ok(!has("kill"));
         }
-        Ok(self.call(async |docker| docker.info().await).await?.live_restore_enabled == Some(true))
+        Ok(self
+            .call(async |docker| docker.info().await)
+            .await?
+            .live_restore_enabled
+            == Some(true))
     }
 
     /// Removes a container and its anonymous volumes, killing it if it is running. Succeeds if the container does not
     /// exist.
     pub async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        let options = RemoveContainerOptions { force: true, v: true, link: false };
+        let options = RemoveContainerOptions {
+            force: true,
+            v: true,
+            link: false,
+        };
         let removed = async |docker: Docker| found(docker.remove_container(id, Some(options)).await);
         self.call(removed).await.map(drop)
     }
@@ -256,8 +291,14 @@ impl Engine {
         let mut labels = vec![format!("{LABEL_OWNER}={}", self.owner)];
         labels.extend(task.map(|task| format!("{LABEL_TASK}={task}")));
         let filters = Some(HashMap::from([("label".to_owned(), labels)]));
-        let options = ListContainersOptions { all: true, filters, ..Default::default() };
-        let listed = self.call(async |docker| docker.list_containers(Some(options)).await).await?;
+        let options = ListContainersOptions {
+            all: true,
+            filters,
+            ..Default::default()
+        };
+        let listed = self
+            .call(async |docker| docker.list_containers(Some(options)).await)
+            .await?;
         let own = listed.into_iter().filter_map(|container| {
             let labels = container.labels.unwrap_or_default();
             // Check the owner label even though the request filtered by it, so that containers which this node did not
@@ -267,8 +308,14 @@ impl Engine {
             // Require the container's name to end with the task ID. Labels are not enough, because `docker commit`
             // copies a task's labels into the new image, and unrelated containers can inherit them from there.
             let names = container.names.unwrap_or_default();
-            names.iter().any(|name| name.ends_with(&format!(".{task}"))).then_some(())?;
-            Some(OwnContainer { id: container.id?, task })
+            names
+                .iter()
+                .any(|name| name.ends_with(&format!(".{task}")))
+                .then_some(())?;
+            Some(OwnContainer {
+                id: container.id?,
+                task,
+            })
         });
         Ok(own.collect())
     }
@@ -278,8 +325,10 @@ impl Engine {
     /// The digest in `NAME@DIGEST`, or a digest alone, may be an image ID or a registry digest. It may also be one that
     /// only this node's records link to the image.
     pub async fn image(&self, reference: &str) -> Result<Option<ImageInspect>, RuntimeError> {
-        let inspect =
-            async |name: &str| self.call(async |docker| found(docker.inspect_image(name).await)).await;
+        let inspect = async |name: &str| {
+            self.call(async |docker| found(docker.inspect_image(name).await))
+                .await
+        };
         let digest = reference.split_once('@').map_or(reference, |(_, digest)| digest);
         if digest != reference
             && let Some(found) = inspect(digest).await?
@@ -289,8 +338,12 @@ impl Engine {
         if let Some(found) = inspect(reference).await? {
             return Ok(Some(found));
         }
-        let Ok(digest) = digest.parse() else { return Ok(None) };
-        let Some(record) = self.records.get(digest).await? else { return Ok(None) };
+        let Ok(digest) = digest.parse() else {
+            return Ok(None);
+        };
+        let Some(record) = self.records.get(digest).await? else {
+            return Ok(None);
+        };
         inspect(&record.engine_id.to_string()).await
     }
 }
@@ -332,18 +385,26 @@ mod tests {
     #[test]
     fn engine_errors_are_classified_by_their_cause() {
         let full = "write /var/lib/docker/x: no space left on device";
-        for (status, message) in [(500, full), (409, "Conflict. The container name is in use"), (503, "")] {
+        for (status, message) in [
+            (500, full),
+            (409, "Conflict. The container name is in use"),
+            (503, ""),
+        ] {
             assert_eq!(origin_of(status, message), Origin::Node, "{message}");
         }
-        for limited in
-            ["toomanyrequests: slow down", "unexpected status from GET request to h: 429 Too Many Requests"]
-        {
+        for limited in [
+            "toomanyrequests: slow down",
+            "unexpected status from GET request to h: 429 Too Many Requests",
+        ] {
             assert_eq!(origin_of(500, limited), Origin::Node, "{limited}");
         }
         let user = "unable to find user nobody2: no matching entries in passwd file";
         for (status, message) in [(500, user), (404, "")] {
             assert_eq!(origin_of(status, message), Origin::Task, "{message}");
         }
-        assert_eq!(origin_of(400, "invalid mount config for type \"bind\""), Origin::Spec);
+        assert_eq!(
+            origin_of(400, "invalid mount config for type \"bind\""),
+            Origin::Spec
+        );
     }
 }

@@ -57,7 +57,10 @@ pub async fn start(
         tty: Some(tty),
         ..Default::default()
     };
-    let id = engine.call(async |docker| docker.create_exec(container, options).await).await?.id;
+    let id = engine
+        .call(async |docker| docker.create_exec(container, options).await)
+        .await?
+        .id;
     let streams = attach(engine, &id, tty).await?;
     let pid = wait_started(engine, &id).await?;
     // Opening the pidfd fails if the command has already exited. Continue without a pidfd in that case.
@@ -85,7 +88,9 @@ pub async fn start(
 /// Starts the exec instance `id`, and returns the upgraded connection that carries its streams.
 async fn attach(engine: &Engine, id: &str, tty: bool) -> Result<TokioIo<Upgraded>, RuntimeError> {
     let lost = |error: &dyn std::error::Error| engine.connection_error(error);
-    let stream = UnixStream::connect(engine.socket()).await.map_err(|error| lost(&error))?;
+    let stream = UnixStream::connect(engine.socket())
+        .await
+        .map_err(|error| lost(&error))?;
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = handshake.map_err(|error| lost(&error))?;
     tokio::spawn(connection.with_upgrades());
@@ -100,22 +105,42 @@ async fn attach(engine: &Engine, id: &str, tty: bool) -> Result<TokioIo<Upgraded
     let response = sender.send_request(request).await.map_err(|error| lost(&error))?;
     let status = response.status();
     if status == StatusCode::SWITCHING_PROTOCOLS {
-        return hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|error| lost(&error));
+        return hyper::upgrade::on(response)
+            .await
+            .map(TokioIo::new)
+            .map_err(|error| lost(&error));
     }
-    let text = response.into_body().collect().await.map_err(|error| lost(&error))?.to_bytes();
-    let message = serde_json::from_slice(&text).ok().and_then(|response: serde_json::Value| {
-        response.get("message").and_then(serde_json::Value::as_str).map(str::to_owned)
-    });
+    let text = response
+        .into_body()
+        .collect()
+        .await
+        .map_err(|error| lost(&error))?
+        .to_bytes();
+    let message = serde_json::from_slice(&text)
+        .ok()
+        .and_then(|response: serde_json::Value| {
+            response
+                .get("message")
+                .and_then(serde_json::Value::as_str)
+                .map(str::to_owned)
+        });
     let reason = message.unwrap_or_else(|| String::from_utf8_lossy(&text).into_owned());
     let origin = origin_of(status.as_u16(), &reason);
-    Err(RuntimeError::Engine { status: status.as_u16(), reason, origin })
+    Err(RuntimeError::Engine {
+        status: status.as_u16(),
+        reason,
+        origin,
+    })
 }
 
 /// Waits for the command to start, and returns its process ID on the node. Returns 0 if the command exited and the
 /// engine reports no process ID.
 async fn wait_started(engine: &Engine, id: &str) -> Result<u32, RuntimeError> {
     let found = poll_state(engine, id, |state| {
-        let pid = state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
+        let pid = state
+            .pid
+            .and_then(|pid| u32::try_from(pid).ok())
+            .filter(|pid| *pid != 0);
         pid.or(state.exit_code.map(|_| 0))
     });
     found.await
@@ -137,7 +162,11 @@ async fn poll_state<T>(
         if Instant::now() > deadline {
             let reason =
                 "timed out waiting for the Docker Engine to report the state of an exec command".to_owned();
-            return Err(RuntimeError::Engine { status: 504, reason, origin: Origin::Node });
+            return Err(RuntimeError::Engine {
+                status: 504,
+                reason,
+                origin: Origin::Node,
+            });
         }
         sleep(wait).await;
         wait *= 2;
@@ -159,9 +188,14 @@ fn resize(engine: &Engine, id: &str) -> Resize {
     Arc::new(move |TerminalSize { rows, columns }| {
         let (engine, id) = (engine.clone(), id.clone());
         tokio::spawn(async move {
-            let size = ResizeExecOptions { height: rows, width: columns };
+            let size = ResizeExecOptions {
+                height: rows,
+                width: columns,
+            };
             // Ignore the error, because resizing the terminal fails if the command has exited.
-            let _ended = engine.call(async |docker| docker.resize_exec(&id, size).await).await;
+            let _ended = engine
+                .call(async |docker| docker.resize_exec(&id, size).await)
+                .await;
         });
         Ok(())
     })
@@ -211,9 +245,16 @@ fn frames(from: impl AsyncRead + Send + Unpin + 'static) -> Output {
             other => other?,
         };
         let [stream, _, _, _, length @ ..] = header;
-        let stream = if stream == 2 { OutputStream::Stderr } else { OutputStream::Stdout };
+        let stream = if stream == 2 {
+            OutputStream::Stderr
+        } else {
+            OutputStream::Stdout
+        };
         let mut text = Vec::new();
-        (&mut from).take(u32::from_be_bytes(length).into()).read_to_end(&mut text).await?;
+        (&mut from)
+            .take(u32::from_be_bytes(length).into())
+            .read_to_end(&mut text)
+            .await?;
         Ok(Some(((stream, Bytes::from(text)), from)))
     })
     .boxed()

@@ -6,15 +6,14 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::label::UNTIL_EXIT;
+use mesh_model::id::TaskId;
+use mesh_model::label::UNTIL_EXIT;
 use mesh_process::essential;
 use tokio::time::{sleep, timeout};
 
 use super::engine::Engine;
 use super::task_dir::TaskRecord;
 use super::{Inner, TaskEntry};
-use crate::mutex::locked;
 use crate::task::RuntimeEvent;
 use crate::task_table::EXIT_KILLED;
 
@@ -33,15 +32,21 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Spawns a watcher that waits for `task` to exit. Dropping `entry` cancels the watcher.
 pub fn start(inner: &Arc<Inner>, task: TaskId, entry: &Arc<TaskEntry>) {
     let process = entry.record.process;
-    let (inner, held) = (Arc::downgrade(inner), Arc::downgrade(entry));
-    locked(&entry.watcher).spawn(essential::guarded("exit watcher", async move {
-        process.ended().await;
-        on_exit(&inner, task, &held).await;
-    }));
+    let inner = Arc::downgrade(inner);
+    let held = Arc::downgrade(entry);
+    entry
+        .watcher
+        .lock()
+        .spawn(essential::guarded("exit watcher", async move {
+            process.ended().await;
+            on_exit(&inner, task, &held).await;
+        }));
 }
 
 async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {
-    let (Some(inner), Some(entry)) = (inner.upgrade(), entry.upgrade()) else { return };
+    let (Some(inner), Some(entry)) = (inner.upgrade(), entry.upgrade()) else {
+        return;
+    };
     let mut query = pin!(exit_code(&inner.engine, &entry.record));
     let code = if let Ok(code) = timeout(GONE_EVENT_DELAY, &mut query).await {
         code
@@ -50,16 +55,30 @@ async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {
         query.await
     };
     detect_interruption(&inner, &entry, code).await;
-    let state =
-        if code == EXIT_KILLED { inner.engine.state(entry.container()).await.ok().flatten() } else { None };
-    inner.tasks.set_exited(&entry, code, state.is_some_and(|state| state.oom_killed == Some(true))).await;
+    let state = if code == EXIT_KILLED {
+        inner.engine.state(entry.container()).await.ok().flatten()
+    } else {
+        None
+    };
+    inner
+        .tasks
+        .set_exited(
+            &entry,
+            code,
+            state.is_some_and(|state| state.oom_killed == Some(true)),
+        )
+        .await;
 }
 
 /// Marks a task that has exited with `code` as interrupted, unless the engine shows that it has exited by itself. Many
 /// programs exit with status 0 on SIGTERM, so the status does not show that they have finished their work.
 pub async fn detect_interruption(inner: &Inner, entry: &TaskEntry, code: i32) {
     if (code == 0 || entry.record.launch.labels.contains_key(UNTIL_EXIT))
-        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(code != 0)
+        && !inner
+            .engine
+            .has_exited_by_itself(entry.container())
+            .await
+            .unwrap_or(code != 0)
     {
         inner.tasks.set_interrupted(entry).await;
     }
@@ -81,7 +100,10 @@ async fn poll_exit_code(engine: &Engine, record: &TaskRecord) -> i32 {
             // lost.
             Ok(None) => return EXIT_KILLED,
             Ok(Some(state)) if state.running == Some(false) => {
-                return state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(EXIT_KILLED);
+                return state
+                    .exit_code
+                    .and_then(|code| i32::try_from(code).ok())
+                    .unwrap_or(EXIT_KILLED);
             }
             // The container has a new PID, so another Docker client has restarted it. The exit status of the original
             // process is lost. Report the task as killed.

@@ -55,7 +55,10 @@ const IGNORED_SIGNALS: [Signal; 4] = [Signal::SIGCHLD, Signal::SIGCONT, Signal::
 /// program until the network is ready, or runs a health check. The process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     // The lossy conversion changes nothing. The arguments come from Docker's JSON API, so they are always UTF-8.
-    let args: Vec<String> = args.into_iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let args: Vec<String> = args
+        .into_iter()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.as_slice() {
         ["hold", "--", _, ..] => hold(&args[2..], false),
@@ -97,7 +100,10 @@ fn hold_until_signal(command: &[String], init: bool) -> io::Result<u32> {
             return Ok(signal);
         }
         let error = exec_command(command, init);
-        let failure = StartFailure { origin: error.origin(), reason: error.to_string() };
+        let failure = StartFailure {
+            origin: error.origin(),
+            reason: error.to_string(),
+        };
         let mut line = serde_json::to_vec(&failure)?;
         line.push(b'\n');
         report.write_all(&line)?;
@@ -113,9 +119,15 @@ fn wait_for_release() -> io::Result<Option<u32>> {
     all.thread_block()?;
     let signals = SignalFd::with_flags(&all, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     loop {
-        let mut go = OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(GO)?;
+        let mut go = OpenOptions::new()
+            .read(true)
+            .custom_flags(OFlag::O_NONBLOCK.bits())
+            .open(GO)?;
         let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
-        match poll(&mut [readable(go.as_fd()), readable(signals.as_fd())], PollTimeout::NONE) {
+        match poll(
+            &mut [readable(go.as_fd()), readable(signals.as_fd())],
+            PollTimeout::NONE,
+        ) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -152,7 +164,10 @@ fn exec_command(command: &[String], init: bool) -> CommandError {
     };
     let unblocked = SigSet::empty().thread_set_mask().map_err(io::Error::from);
     let source = unblocked.err().unwrap_or_else(|| next_program.exec());
-    CommandError::NotRunnable { program: command[0].clone(), source }
+    CommandError::NotRunnable {
+        program: command[0].clone(),
+        source,
+    }
 }
 
 /// Looks up the command's program in the container's `PATH`.
@@ -178,9 +193,15 @@ fn run_with_timeout(limit: Duration, command: &[String]) -> Result<u8, CommandEr
     // Start the health check command. Report every spawn error as `NotRunnable`, so that `EAGAIN` from `fork` is
     // attributed to the task and not to the node. That error most likely means that the task has reached its own
     // process limit.
-    let spawned = starting.arg0(&command[0]).args(&command[1..]).stdin(Stdio::null()).spawn();
-    let child =
-        spawned.map_err(|source| CommandError::NotRunnable { program: command[0].clone(), source })?;
+    let spawned = starting
+        .arg0(&command[0])
+        .args(&command[1..])
+        .stdin(Stdio::null())
+        .spawn();
+    let child = spawned.map_err(|source| CommandError::NotRunnable {
+        program: command[0].clone(),
+        source,
+    })?;
     wait_with_timeout(child.id(), limit).map_err(step("wait for the command"))
 }
 

@@ -76,8 +76,14 @@ async fn explain(reference: &str, error: RuntimeError, registry: Option<&Registr
 /// The containerd image store finds an image by the ID of its configuration only with a record. A private image needs
 /// one too, because its spare copy must be verifiable after the login has expired.
 async fn needs_record(engine: &Engine, reference: &str, is_private: bool) -> Result<bool, RuntimeError> {
-    let Some(image) = engine.image(reference).await? else { return Ok(true) };
-    Ok(is_private && !details(image, &engine.records.all().await?)?.summary.unproven.is_empty())
+    let Some(image) = engine.image(reference).await? else {
+        return Ok(true);
+    };
+    Ok(is_private
+        && !details(image, &engine.records.all().await?)?
+            .summary
+            .unproven
+            .is_empty())
 }
 
 /// Downloads and records the manifests of an image that the engine has pulled, and returns their JSON text. Fails if
@@ -89,8 +95,10 @@ pub async fn record_manifests(
 ) -> Result<Vec<String>, RuntimeError> {
     let chain = registries::open(reference, login).await?.manifests().await?;
     let name = with_digest(reference, chain.digest())?;
-    let image =
-        engine.image(&name).await?.ok_or(mesh_image::ImageError::NoSuchImage { name: name.clone() })?;
+    let image = engine
+        .image(&name)
+        .await?
+        .ok_or(mesh_image::ImageError::NoSuchImage { name: name.clone() })?;
     let record = ImageRecord {
         engine_id: image_id(image.id.as_ref())?,
         id: chain.config().digest,
@@ -107,11 +115,15 @@ async fn request(
     login: Option<Login>,
     steps: &Steps,
 ) -> Result<(), RuntimeError> {
-    let options = CreateImageOptions { from_image: Some(reference.to_owned()), ..Default::default() };
+    let options = CreateImageOptions {
+        from_image: Some(reference.to_owned()),
+        ..Default::default()
+    };
     let request = async |docker: Docker| {
         let mut progress = docker.create_image(Some(options), None, login.map(credentials));
-        while let Some(step) =
-            timeout(IDLE_TIMEOUT, progress.next()).await.map_err(|_| idle_timeout_error())?
+        while let Some(step) = timeout(IDLE_TIMEOUT, progress.next())
+            .await
+            .map_err(|_| idle_timeout_error())?
         {
             // Ignore a send error, which only means that the progress receiver was dropped.
             let _ = steps.send(pull_step(step?));
@@ -124,10 +136,19 @@ async fn request(
 /// Converts an engine error from a pull into a registry error, unless the engine is unavailable or out of resources.
 fn into_registry_error(reference: &str, error: RuntimeError) -> RuntimeError {
     match error {
-        RuntimeError::Engine { status, reason, origin } if !is_engine_shortage(status, &reason) => {
+        RuntimeError::Engine {
+            status,
+            reason,
+            origin,
+        } if !is_engine_shortage(status, &reason) => {
             let registry = registry_of(reference).to_owned();
             match (refusal_status(&reason), origin) {
-                (Some(status), _) => RegistryError::Refused { registry, status, reason }.into(),
+                (Some(status), _) => RegistryError::Refused {
+                    registry,
+                    status,
+                    reason,
+                }
+                .into(),
                 (None, Origin::Node) => RegistryError::Unreachable { registry, reason }.into(),
                 (None, Origin::Spec | Origin::Task) => RegistryError::Engine { reason }.into(),
             }
@@ -150,7 +171,9 @@ pub fn refusal_status(reason: &str) -> Option<u16> {
     ];
     let reason = reason.to_lowercase();
     let has_any = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
-    has_any(&LIMITED).then_some(429).or_else(|| has_any(&FAILED).then_some(503))
+    has_any(&LIMITED)
+        .then_some(429)
+        .or_else(|| has_any(&FAILED).then_some(503))
 }
 
 /// Converts a login into the engine's credentials type.
@@ -176,6 +199,9 @@ fn pull_step(step: CreateImageInfo) -> PullStep {
 }
 
 fn idle_timeout_error() -> bollard::errors::Error {
-    let error = format!("the pull made no progress for {} s: i/o timeout", IDLE_TIMEOUT.as_secs());
+    let error = format!(
+        "the pull made no progress for {} s: i/o timeout",
+        IDLE_TIMEOUT.as_secs()
+    );
     bollard::errors::Error::DockerStreamError { error }
 }

@@ -7,16 +7,15 @@
 //! the image again.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::{fs, io};
 
 use mesh_image::Digest;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, remove_file};
-use crate::mutex::locked;
 use crate::state_file;
 
 /// A lock for writing, because two tags of one image can arrive at once, and would share a temporary file.
@@ -59,7 +58,11 @@ impl ImageRecords {
             |file: fs::DirEntry| Some((Digest::from_hex(file.file_name().to_str()?)?, read(&file.path())?));
         blocking(move || match fs::read_dir(&dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            files => Ok(files.map_err(RuntimeError::io("list", &dir))?.flatten().filter_map(load).collect()),
+            files => Ok(files
+                .map_err(RuntimeError::io("list", &dir))?
+                .flatten()
+                .filter_map(load)
+                .collect()),
         })
         .await
     }
@@ -68,15 +71,24 @@ impl ImageRecords {
     pub async fn add(&self, record: ImageRecord) -> Result<(), RuntimeError> {
         let dir = self.dir.clone();
         blocking(move || {
-            let _writing = locked(&WRITING);
+            let _writing = WRITING.lock();
             let write = |digest: Digest, record: &ImageRecord| {
                 create_private_dir(&dir)?;
                 state_file::write_durable(&dir.join(digest.hex()), record)
             };
             if record.engine_id != record.id {
-                write(record.id, &ImageRecord { name: None, manifests: Vec::new(), ..record })?;
+                write(
+                    record.id,
+                    &ImageRecord {
+                        name: None,
+                        manifests: Vec::new(),
+                        ..record
+                    },
+                )?;
             }
-            let Some(outermost) = record.manifests.first() else { return Ok(()) };
+            let Some(outermost) = record.manifests.first() else {
+                return Ok(());
+            };
             write(Digest::of(outermost.as_bytes()), &record)
         })
         .await

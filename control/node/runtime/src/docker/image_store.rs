@@ -36,7 +36,10 @@ pub struct DockerImages {
 impl DockerImages {
     /// Creates a handle for the images of the configured engine.
     pub fn new(config: &DockerConfig) -> Self {
-        Self { engine: Engine::new(config), received: config.received() }
+        Self {
+            engine: Engine::new(config),
+            received: config.received(),
+        }
     }
 
     /// Loads an image into a temporary image store, and from there into the Docker Engine. `take` is a callback that
@@ -50,7 +53,10 @@ impl DockerImages {
         take: impl FnOnce(&Store) -> Result<Loaded, ImageError> + Send + 'static,
     ) -> Result<Loaded, RuntimeError> {
         let images = self.clone();
-        finished(tokio::spawn(async move { images.stage_and_load_inner(take).await })).await
+        finished(tokio::spawn(
+            async move { images.stage_and_load_inner(take).await },
+        ))
+        .await
     }
 
     async fn stage_and_load_inner(
@@ -79,7 +85,9 @@ impl DockerImages {
         let name = image.references.iter().find(|name| name.contains('@')).cloned();
         let manifests = store.manifests(name.as_deref().unwrap_or_default())?;
         let loaded = self.load_missing_layers(store, image).await?;
-        let unknown = || ImageError::NoSuchImage { name: image.id.to_string() };
+        let unknown = || ImageError::NoSuchImage {
+            name: image.id.to_string(),
+        };
         let record = ImageRecord {
             engine_id: loaded.first().ok_or_else(unknown)?.id,
             id: image.id,
@@ -93,7 +101,9 @@ impl DockerImages {
     async fn load_missing_layers(&self, store: Store, image: &Loaded) -> Result<Vec<Loaded>, RuntimeError> {
         // The containerd image store needs every layer, and so do some storage drivers of the classic store.
         if !self.engine.settings().await?.has_containerd_store {
-            let known = self.common_layers(&store.inspect(&image.id.to_string())?.document).await?;
+            let known = self
+                .common_layers(&store.inspect(&image.id.to_string())?.document)
+                .await?;
             if !known.is_empty()
                 && let Ok(loaded) = self.load(send(store.clone(), image, known)).await
             {
@@ -107,7 +117,10 @@ impl DockerImages {
     /// configuration, which lists the layers in order. The result is the longest prefix of that list that matches the
     /// first layers of an image in the engine.
     async fn common_layers(&self, document: &Value) -> Result<BTreeSet<Digest>, RuntimeError> {
-        let layers = document["rootfs"]["diff_ids"].as_array().cloned().unwrap_or_default();
+        let layers = document["rootfs"]["diff_ids"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         let layers: Vec<&str> = layers.iter().filter_map(Value::as_str).collect();
         let mut common = 0;
         for other in self.list().await? {
@@ -115,15 +128,22 @@ impl DockerImages {
                 break;
             }
             // Skip an image that has been removed since it was listed.
-            let Some(other) = self.engine.image(&other.id.to_string()).await? else { continue };
+            let Some(other) = self.engine.image(&other.id.to_string()).await? else {
+                continue;
+            };
             let theirs = other.root_fs.and_then(|root| root.layers).unwrap_or_default();
             common = common.max(layers.iter().zip(&theirs).take_while(|(a, b)| *a == b).count());
         }
-        Ok(layers[..common].iter().filter_map(|layer| layer.parse().ok()).collect())
+        Ok(layers[..common]
+            .iter()
+            .filter_map(|layer| layer.parse().ok())
+            .collect())
     }
 
     async fn find(&self, name: &str) -> Result<ImageInspect, RuntimeError> {
-        let missing = || ImageError::NoSuchImage { name: name.to_owned() };
+        let missing = || ImageError::NoSuchImage {
+            name: name.to_owned(),
+        };
         Ok(self.engine.image(name).await?.ok_or_else(missing)?)
     }
 
@@ -137,8 +157,13 @@ impl DockerImages {
 
     /// Returns the manifests that the engine's archive of `name` lacks, and that a receiver needs to verify its digest.
     async fn missing_manifests(&self, name: &str, engine_name: &str) -> Result<Vec<String>, RuntimeError> {
-        let digest = name.split_once('@').map(|(_, digest)| digest).filter(|digest| *digest != engine_name);
-        let Some(Ok(digest)) = digest.map(str::parse) else { return Ok(Vec::new()) };
+        let digest = name
+            .split_once('@')
+            .map(|(_, digest)| digest)
+            .filter(|digest| *digest != engine_name);
+        let Some(Ok(digest)) = digest.map(str::parse) else {
+            return Ok(Vec::new());
+        };
         if let Some(record) = self.engine.records.get(digest).await? {
             return Ok(record.manifests);
         }
@@ -150,16 +175,26 @@ impl DockerImages {
     }
 
     async fn list_in_engine(&self, options: ListImagesOptions) -> Result<Vec<ImageSummary>, RuntimeError> {
-        self.engine.call(async |docker| docker.list_images(Some(options)).await).await
+        self.engine
+            .call(async |docker| docker.list_images(Some(options)).await)
+            .await
     }
 
     /// Removes the records of the images that the engine no longer has.
     async fn remove_stale_records(&self) -> Result<(), RuntimeError> {
         // Read the records first, so that a record that is added in the meantime does not seem stale.
         let records = self.engine.records.all().await?;
-        let images = self.list_in_engine(ListImagesOptions { all: true, ..Default::default() }).await?;
+        let images = self
+            .list_in_engine(ListImagesOptions {
+                all: true,
+                ..Default::default()
+            })
+            .await?;
         let ids: BTreeSet<Digest> = images.iter().filter_map(|image| image.id.parse().ok()).collect();
-        for (digest, _) in records.iter().filter(|(_, record)| !ids.contains(&record.engine_id)) {
+        for (digest, _) in records
+            .iter()
+            .filter(|(_, record)| !ids.contains(&record.engine_id))
+        {
             self.engine.records.remove(*digest).await?;
         }
         Ok(())
@@ -168,11 +203,17 @@ impl DockerImages {
 
 fn removed(items: Vec<ImageDeleteResponseItem>) -> Removed {
     let removals = items.into_iter().filter_map(|item| match item {
-        ImageDeleteResponseItem { untagged: Some(reference), .. } => Some(Removal::Untagged(reference)),
+        ImageDeleteResponseItem {
+            untagged: Some(reference),
+            ..
+        } => Some(Removal::Untagged(reference)),
         // A `deleted` entry in the engine's response holds the digest of either an image or a layer.
         ImageDeleteResponseItem { deleted, .. } => deleted?.parse().ok().map(Removal::Deleted),
     });
-    Removed { removals: removals.collect(), reclaimed: 0 }
+    Removed {
+        removals: removals.collect(),
+        reclaimed: 0,
+    }
 }
 
 #[async_trait]
@@ -206,15 +247,23 @@ impl Images for DockerImages {
         for line in output.lines() {
             // The containerd image store reports success for an image that it cannot run.
             if line.starts_with("Error unpacking image") {
-                return Err(ImageError::Archive { reason: line.to_owned() }.into());
+                return Err(ImageError::Archive {
+                    reason: line.to_owned(),
+                }
+                .into());
             }
             let reference = line.strip_prefix("Loaded image: ");
-            let Some(name) = reference.or_else(|| line.strip_prefix("Loaded image ID: ")) else { continue };
+            let Some(name) = reference.or_else(|| line.strip_prefix("Loaded image ID: ")) else {
+                continue;
+            };
             let id = image_id(self.find(name).await?.id.as_ref())?;
             let references = reference.map(str::to_owned);
             match loaded.iter_mut().find(|image| image.id == id) {
                 Some(image) => image.references.extend(references),
-                None => loaded.push(Loaded { id, references: references.into_iter().collect() }),
+                None => loaded.push(Loaded {
+                    id,
+                    references: references.into_iter().collect(),
+                }),
             }
         }
         Ok(loaded)
@@ -222,7 +271,8 @@ impl Images for DockerImages {
 
     async fn receive(&self, archive: Receiver, wanted: &str) -> Result<Loaded, RuntimeError> {
         let wanted = wanted.to_owned();
-        self.stage_and_load(move |store| store.receive(archive, &wanted)).await
+        self.stage_and_load(move |store| store.receive(archive, &wanted))
+            .await
     }
 
     async fn receive_onto(
@@ -233,12 +283,18 @@ impl Images for DockerImages {
     ) -> Result<Loaded, RuntimeError> {
         let base = self.save(vec![base.to_owned()]).await?;
         let wanted = wanted.to_owned();
-        self.stage_and_load(move |store| store.load(base).and_then(|_| store.receive(archive, &wanted))).await
+        self.stage_and_load(move |store| store.load(base).and_then(|_| store.receive(archive, &wanted)))
+            .await
     }
 
     async fn import(&self, root: Receiver, import: Import) -> Result<Loaded, RuntimeError> {
-        let Import { reference, changes, message } = import;
-        self.stage_and_load(move |store| store.import(root, reference.as_deref(), &changes, &message)).await
+        let Import {
+            reference,
+            changes,
+            message,
+        } = import;
+        self.stage_and_load(move |store| store.import(root, reference.as_deref(), &changes, &message))
+            .await
     }
 
     async fn save(&self, names: Vec<String>) -> Result<Receiver, RuntimeError> {
@@ -278,22 +334,33 @@ impl Images for DockerImages {
     }
 
     async fn tag(&self, name: &str, reference: &str) -> Result<(), RuntimeError> {
-        let reference = mesh_core::image::normalize(reference).map_err(ImageError::from)?;
+        let reference = mesh_model::image::normalize(reference).map_err(ImageError::from)?;
         let (repo, tag) = reference.rsplit_once(':').unwrap_or((&reference, "latest"));
-        let options = TagImageOptions { repo: Some(repo.to_owned()), tag: Some(tag.to_owned()) };
+        let options = TagImageOptions {
+            repo: Some(repo.to_owned()),
+            tag: Some(tag.to_owned()),
+        };
         let name = self.engine_name(name).await?;
-        self.engine.call(async |docker| docker.tag_image(&name, Some(options)).await).await
+        self.engine
+            .call(async |docker| docker.tag_image(&name, Some(options)).await)
+            .await
     }
 
     async fn remove(&self, name: &str, force: bool) -> Result<Removed, RuntimeError> {
-        let removed = self.remove_in_engine(&self.engine_name(name).await?, force).await?;
+        let removed = self
+            .remove_in_engine(&self.engine_name(name).await?, force)
+            .await?;
         self.remove_stale_records().await?;
         Ok(removed)
     }
 
     async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
-        let mut listed =
-            self.list_in_engine(ListImagesOptions { shared_size: true, ..Default::default() }).await?;
+        let mut listed = self
+            .list_in_engine(ListImagesOptions {
+                shared_size: true,
+                ..Default::default()
+            })
+            .await?;
         let records = self.engine.records.all().await?;
         let is_wanted = |image: Summary| selected.contains(&image.id) && (all || image.references.is_empty());
         listed.retain(|image| summary(image.clone(), &records).is_ok_and(is_wanted));
@@ -304,23 +371,40 @@ impl Images for DockerImages {
     }
 
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError> {
-        with_logins(reference, login, |login| image_pull::pull(&self.engine, reference, login, &steps)).await
+        with_logins(reference, login, |login| {
+            image_pull::pull(&self.engine, reference, login, &steps)
+        })
+        .await
     }
 }
 
 impl DockerImages {
     async fn remove_in_engine(&self, name: &str, force: bool) -> Result<Removed, RuntimeError> {
-        let options = RemoveImageOptions { force, ..Default::default() };
-        let gone =
-            self.engine.call(async |docker| docker.remove_image(name, Some(options), None).await).await;
+        let options = RemoveImageOptions {
+            force,
+            ..Default::default()
+        };
+        let gone = self
+            .engine
+            .call(async |docker| docker.remove_image(name, Some(options), None).await)
+            .await;
         Ok(removed(gone?))
     }
 
     /// Removes the given images, except those that a container uses.
     async fn remove_unused(&self, images: Vec<ImageSummary>) -> Result<Removed, RuntimeError> {
-        let options = ListContainersOptions { all: true, ..Default::default() };
-        let containers = self.engine.call(async |docker| docker.list_containers(Some(options)).await).await?;
-        let used: BTreeSet<_> = containers.into_iter().filter_map(|container| container.image_id).collect();
+        let options = ListContainersOptions {
+            all: true,
+            ..Default::default()
+        };
+        let containers = self
+            .engine
+            .call(async |docker| docker.list_containers(Some(options)).await)
+            .await?;
+        let used: BTreeSet<_> = containers
+            .into_iter()
+            .filter_map(|container| container.image_id)
+            .collect();
         let mut all = Removed::default();
         for image in images.into_iter().filter(|image| !used.contains(&image.id)) {
             let tags = tags(image.repo_tags);
@@ -331,7 +415,9 @@ impl DockerImages {
                     Ok(removed) => all.removals.extend(removed.removals),
                     // The image was not removed by this call, so it frees no space. Either a container has started to
                     // use the image (409), or another client has removed it (404).
-                    Err(RuntimeError::Engine { status: 404 | 409, .. }) => size = 0,
+                    Err(RuntimeError::Engine {
+                        status: 404 | 409, ..
+                    }) => size = 0,
                     Err(error) => return Err(error),
                 }
             }
@@ -344,8 +430,11 @@ impl DockerImages {
 /// Streams a tar archive of `image` from `store`. The archive omits the layers in `known`.
 fn send(store: Store, image: &Loaded, known: BTreeSet<Digest>) -> Receiver {
     let (mut sender, receiver) = transfer::channel();
-    let names =
-        if image.references.is_empty() { vec![image.id.to_string()] } else { image.references.clone() };
+    let names = if image.references.is_empty() {
+        vec![image.id.to_string()]
+    } else {
+        image.references.clone()
+    };
     tokio::task::spawn_blocking(move || {
         let saved = store
             .save_without(known, &names, &mut sender)
@@ -388,7 +477,10 @@ mod tests {
         let take = images.stage_and_load(move |_| {
             begins.send(()).unwrap();
             let source = archive.read_to_end(&mut Vec::new()).unwrap_err();
-            Err(ImageError::Transfer { doing: "read", source })
+            Err(ImageError::Transfer {
+                doing: "read",
+                source,
+            })
         });
         tokio::select! {
             _ = take => panic!("the load finished before the archive ended"),
@@ -401,6 +493,8 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(Duration::from_secs(10), gone).await.expect("the staging directory is removed");
+        timeout(Duration::from_secs(10), gone)
+            .await
+            .expect("the staging directory is removed");
     }
 }

@@ -52,7 +52,10 @@ pub fn details(image: ImageInspect, records: &[(Digest, ImageRecord)]) -> Result
         layers: Vec::new(),
         labels: config.labels.unwrap_or_default().into_iter().collect(),
     };
-    Ok(Details { document, summary: with_cluster_names(reported, image.descriptor.as_ref(), records) })
+    Ok(Details {
+        document,
+        summary: with_cluster_names(reported, image.descriptor.as_ref(), records),
+    })
 }
 
 /// Returns the real tags among the engine's `RepoTags`, which also has placeholders and references with a digest.
@@ -73,12 +76,16 @@ fn with_cluster_names(
     records: &[(Digest, ImageRecord)],
 ) -> Summary {
     let engine_id = image.id.to_string();
-    let own: Vec<_> = records.iter().filter(|(_, record)| record.engine_id == image.id).collect();
+    let own: Vec<_> = records
+        .iter()
+        .filter(|(_, record)| record.engine_id == image.id)
+        .collect();
     image.references = tags(image.references);
     image.digests.retain(|name| !name.contains("<none>"));
     // The containerd image store reports the digest of its own manifest for a loaded image too.
-    let has_annotation =
-        descriptor.and_then(|it| it.annotations.as_ref()).is_some_and(|it| it.contains_key(LOADED_AS));
+    let has_annotation = descriptor
+        .and_then(|it| it.annotations.as_ref())
+        .is_some_and(|it| it.contains_key(LOADED_AS));
     let is_pulled = own.iter().any(|(digest, _)| *digest == image.id);
     if !is_pulled && (has_annotation || !own.is_empty()) {
         image.digests.retain(|name| !name.ends_with(&engine_id));
@@ -86,10 +93,17 @@ fn with_cluster_names(
     let is_proven = |name: &String| {
         name.ends_with(&engine_id) || own.iter().any(|(digest, _)| name.ends_with(&digest.to_string()))
     };
-    image.unproven = image.digests.iter().filter(|name| !is_proven(name)).cloned().collect();
+    image.unproven = image
+        .digests
+        .iter()
+        .filter(|name| !is_proven(name))
+        .cloned()
+        .collect();
     for (_, record) in own {
         image.id = record.id;
-        image.digests.extend(record.name.clone().filter(|name| !image.digests.contains(name)));
+        image
+            .digests
+            .extend(record.name.clone().filter(|name| !image.digests.contains(name)));
     }
     image
 }
@@ -110,7 +124,12 @@ mod tests {
         let name = (key != "config").then(|| named(key).concat());
         (
             digest(key),
-            ImageRecord { engine_id: digest(engine_id), id: digest("config"), name, manifests: Vec::new() },
+            ImageRecord {
+                engine_id: digest(engine_id),
+                id: digest("config"),
+                name,
+                manifests: Vec::new(),
+            },
         )
     }
 
@@ -138,7 +157,11 @@ mod tests {
         let built = summary(received.clone(), &[record("config", "made up")]).unwrap();
         assert_eq!((built.id, built.digests), (digest("config"), vec![]));
         assert_eq!(built.references, ["app:1"]);
-        let copied = summary(received, &[record("config", "made up"), record("index", "made up")]).unwrap();
+        let copied = summary(
+            received,
+            &[record("config", "made up"), record("index", "made up")],
+        )
+        .unwrap();
         assert_eq!((copied.id, copied.digests), (digest("config"), named("index")));
     }
 
@@ -147,8 +170,13 @@ mod tests {
         let pulled = image("index", "index");
         assert_eq!(summary(pulled.clone(), &[]).unwrap().digests, named("index"));
         let annotations = Some([(LOADED_AS.to_owned(), String::new())].into());
-        let loaded =
-            ImageSummary { descriptor: Some(OciDescriptor { annotations, ..Default::default() }), ..pulled };
+        let loaded = ImageSummary {
+            descriptor: Some(OciDescriptor {
+                annotations,
+                ..Default::default()
+            }),
+            ..pulled
+        };
         assert!(summary(loaded, &[]).unwrap().digests.is_empty());
     }
 }

@@ -7,8 +7,8 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, RemoveImageOptions};
 use bollard::{Docker, body_try_stream};
 use futures_util::{Stream, StreamExt, stream};
-use mesh_core::label::LAYER;
 use mesh_image::Digest;
+use mesh_model::label::LAYER;
 use tokio::sync::Mutex;
 
 use super::engine::Engine;
@@ -47,7 +47,11 @@ pub struct TaskImages {
 impl TaskImages {
     /// Creates a resolver for the engine's images and for the built-in images of `store`.
     pub fn new(engine: Engine, store: ImageStore) -> Self {
-        Self { engine, store, importing: Mutex::default() }
+        Self {
+            engine,
+            store,
+            importing: Mutex::default(),
+        }
     }
 
     /// Resolves an image reference. Fails with `NoSuchImage` if the image is neither built in nor present in the
@@ -55,18 +59,36 @@ impl TaskImages {
     pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, RuntimeError> {
         if let Some(config) = built_in::config(reference) {
             let name = self.import(reference, &config).await?;
-            return Ok(ResolvedImage { name, image: Image { id: None, layers: Vec::new(), config } });
+            return Ok(ResolvedImage {
+                name,
+                image: Image {
+                    id: None,
+                    layers: Vec::new(),
+                    config,
+                },
+            });
         }
-        let found = self.engine.image(reference).await?.ok_or_else(|| RuntimeError::NoSuchImage {
-            image: reference.to_owned(),
-            known: format!(
-                "not found on any node or in a reachable registry; load it with `docker save {reference} \
+        let found = self
+            .engine
+            .image(reference)
+            .await?
+            .ok_or_else(|| RuntimeError::NoSuchImage {
+                image: reference.to_owned(),
+                known: format!(
+                    "not found on any node or in a reachable registry; load it with `docker save {reference} \
                  | meshctl image load`"
-            ),
-        })?;
+                ),
+            })?;
         let id = image_id(found.id.as_ref())?;
-        let image = Image { id: Some(id), layers: Vec::new(), config: read_config(found)? };
-        Ok(ResolvedImage { name: id.to_string(), image })
+        let image = Image {
+            id: Some(id),
+            layers: Vec::new(),
+            config: read_config(found)?,
+        };
+        Ok(ResolvedImage {
+            name: id.to_string(),
+            image,
+        })
     }
 
     /// Returns the host path of the gate binary. The gate is each container's first process, and waits for a signal
@@ -81,15 +103,28 @@ impl TaskImages {
         let _importing = self.importing.lock().await;
         let from = self.store.clone();
         let layer = blocking(move || from.built_in_layer()).await?;
-        let name = layer.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = layer
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let earlier = self.engine.image(reference).await?;
-        let earlier_id = earlier.as_ref().and_then(|image| image.id.clone()).unwrap_or_default();
-        if earlier.and_then(|image| image.config?.labels?.remove(LAYER)).as_ref() == Some(&name) {
+        let earlier_id = earlier
+            .as_ref()
+            .and_then(|image| image.id.clone())
+            .unwrap_or_default();
+        if earlier
+            .and_then(|image| image.config?.labels?.remove(LAYER))
+            .as_ref()
+            == Some(&name)
+        {
             return Ok(earlier_id);
         }
         let (repository, tag) = reference.rsplit_once(':').unwrap_or((reference, "latest"));
-        let mut changes =
-            vec![format!("ENTRYPOINT {:?}", config.entrypoint), format!("LABEL {LAYER}={name}")];
+        let mut changes = vec![
+            format!("ENTRYPOINT {:?}", config.entrypoint),
+            format!("LABEL {LAYER}={name}"),
+        ];
         changes.extend(config.env.iter().map(|entry| format!("ENV {entry}")));
         let options = CreateImageOptions {
             from_src: Some("-".to_owned()),
@@ -117,7 +152,10 @@ impl TaskImages {
     /// Removes a built-in image that was built from an earlier meshd binary, unless a container uses the image.
     async fn remove_outdated(&self, id: &str) {
         let none = None::<RemoveImageOptions>;
-        let removed = self.engine.call(async |docker| docker.remove_image(id, none, None).await).await;
+        let removed = self
+            .engine
+            .call(async |docker| docker.remove_image(id, none, None).await)
+            .await;
         if let Err(error) = removed {
             tracing::debug!(%error, "failed to remove an outdated built-in image");
         }
@@ -126,7 +164,9 @@ impl TaskImages {
 
 /// Converts an archive into a stream for a request body.
 pub fn body(archive: Receiver) -> impl Stream<Item = std::io::Result<bytes::Bytes>> + Send {
-    stream::unfold(archive, async |mut archive| archive.next().await.map(|part| (part, archive)))
+    stream::unfold(archive, async |mut archive| {
+        archive.next().await.map(|part| (part, archive))
+    })
 }
 
 /// Streams the directory `layer` as a tar archive.
@@ -154,7 +194,10 @@ fn pack(layer: &std::path::Path, sender: Sender) -> std::io::Result<()> {
 /// Parses an image ID from the engine. Fails if the ID is missing or malformed.
 pub fn image_id(text: Option<&String>) -> Result<Digest, RuntimeError> {
     let text = text.map_or("", String::as_str);
-    text.parse().map_err(|_| RuntimeError::Invalid { field: "image id", reason: format!("{text:?}") })
+    text.parse().map_err(|_| RuntimeError::Invalid {
+        field: "image id",
+        reason: format!("{text:?}"),
+    })
 }
 
 /// Converts the image configuration that the engine reports. Fails if the configuration is invalid.
@@ -170,7 +213,7 @@ fn read_config(image: ImageInspect) -> Result<ImageConfig, RuntimeError> {
 #[cfg(test)]
 mod tests {
     use bollard::models::{HealthConfig, ImageConfig as EngineConfig};
-    use mesh_core::spec::HealthTest;
+    use mesh_model::spec::HealthTest;
 
     use super::*;
 
@@ -188,9 +231,15 @@ mod tests {
             }),
             ..EngineConfig::default()
         };
-        let read =
-            read_config(ImageInspect { config: Some(config), ..ImageInspect::default() }).expect("read");
-        assert_eq!((read.entrypoint, read.volumes), (vec!["/app".to_owned()], vec!["/data".to_owned()]));
+        let read = read_config(ImageInspect {
+            config: Some(config),
+            ..ImageInspect::default()
+        })
+        .expect("read");
+        assert_eq!(
+            (read.entrypoint, read.volumes),
+            (vec!["/app".to_owned()], vec!["/data".to_owned()])
+        );
         assert_eq!((read.stop_signal, read.health.retries), (Some(3), Some(2)));
         assert_eq!(read.health.test, HealthTest::Exec(vec!["/ok".to_owned()]));
     }

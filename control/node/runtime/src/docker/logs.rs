@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptions;
 use futures_util::StreamExt;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -28,7 +28,13 @@ const SAVED_RECORDS_MAX: usize = 2_000;
 pub fn read(engine: Engine, container: String, kept: Option<PathBuf>, query: LogQuery) -> LogStream {
     let (to, records) = mpsc::channel(READ_AHEAD);
     tokio::spawn(async move {
-        let reader = Reader { engine, container, query, to: to.clone(), last: None };
+        let reader = Reader {
+            engine,
+            container,
+            query,
+            to: to.clone(),
+            last: None,
+        };
         tokio::select! {
             () = to.closed() => {}
             () = reader.run(kept) => {}
@@ -49,13 +55,21 @@ struct Reader {
 
 impl Reader {
     async fn run(mut self, kept: Option<PathBuf>) {
-        let Err(error) = self.read_from_engine().await else { return };
+        let Err(error) = self.read_from_engine().await else {
+            return;
+        };
         // Fall back to the saved copy of the log if the container is being removed. The Docker Engine responds with 409
         // during the removal and with 404 afterwards.
         //
         // Fall back after other errors too, provided that the saved copy exists. The engine can respond with 500 if the
         // removal deletes the log file while the engine opens it.
-        let is_removed = matches!(error, RuntimeError::Engine { status: 404 | 409, .. });
+        let is_removed = matches!(
+            error,
+            RuntimeError::Engine {
+                status: 404 | 409,
+                ..
+            }
+        );
         let Some(dir) = kept.filter(|dir| is_removed || dir.exists()) else {
             let _closed = self.to.send(Err(std::io::Error::other(error))).await;
             return;
@@ -75,7 +89,11 @@ impl Reader {
     async fn read_from_engine(&mut self) -> Result<(), RuntimeError> {
         let begun = now();
         let mut last = VecDeque::new();
-        let unfiltered = LogQuery { tail: None, follow: false, ..self.query } == LogQuery::default();
+        let unfiltered = LogQuery {
+            tail: None,
+            follow: false,
+            ..self.query
+        } == LogQuery::default();
         let tail = self.query.tail.filter(|_| unfiltered);
         if self.query.tail != Some(0) {
             self.request_records(false, tail, &mut last).await?;
@@ -120,7 +138,11 @@ impl Reader {
                 // The engine's `since` parameter has a resolution of one second, so the response can include older
                 // records. Skip those records.
                 let record = record(piece.and_then(reject_error_frame)?);
-                is_old = if record.time == Timestamp::ZERO { is_old } else { record.time < since };
+                is_old = if record.time == Timestamp::ZERO {
+                    is_old
+                } else {
+                    record.time < since
+                };
                 if is_old {
                     continue;
                 }
@@ -159,7 +181,10 @@ fn after(time: Timestamp) -> Timestamp {
 /// Returns `record` with a timestamp that is later than `last`, the timestamp of the previous log record. A timestamp
 /// that is already later stays unchanged.
 fn with_monotonic_time(last: Option<Timestamp>, record: LogRecord) -> LogRecord {
-    LogRecord { time: record.time.max(last.map_or(Timestamp::ZERO, after)), ..record }
+    LogRecord {
+        time: record.time.max(last.map_or(Timestamp::ZERO, after)),
+        ..record
+    }
 }
 
 /// Fails if `output` is an error that the engine sent after the response headers. Such a frame has the stream number
@@ -169,7 +194,10 @@ fn reject_error_frame(output: LogOutput) -> Result<LogOutput, bollard::errors::E
         && let [3, 0, 0, 0, _, _, _, _, text @ ..] = &message[..]
     {
         let message = String::from_utf8_lossy(text).trim_end().to_owned();
-        return Err(bollard::errors::Error::DockerResponseServerError { status_code: 500, message });
+        return Err(bollard::errors::Error::DockerResponseServerError {
+            status_code: 500,
+            message,
+        });
     }
     Ok(output)
 }
@@ -183,26 +211,47 @@ fn record(output: LogOutput) -> LogRecord {
     };
     let text = output.into_bytes();
     let split = text.iter().position(|byte| *byte == b' ');
-    let time = split.and_then(|end| std::str::from_utf8(&text[..end]).ok()?.parse::<jiff::Timestamp>().ok());
-    let time = time.and_then(|time| u64::try_from(time.as_nanosecond()).ok()).map(Timestamp);
-    let text = if time.is_some() { text.slice(split.map_or(0, |end| end + 1)..) } else { text };
-    LogRecord { time: time.unwrap_or_default(), stream, text }
+    let time = split.and_then(|end| {
+        std::str::from_utf8(&text[..end])
+            .ok()?
+            .parse::<jiff::Timestamp>()
+            .ok()
+    });
+    let time = time
+        .and_then(|time| u64::try_from(time.as_nanosecond()).ok())
+        .map(Timestamp);
+    let text = if time.is_some() {
+        text.slice(split.map_or(0, |end| end + 1)..)
+    } else {
+        text
+    };
+    LogRecord {
+        time: time.unwrap_or_default(),
+        stream,
+        text,
+    }
 }
 
 /// Saves the last [`SAVED_RECORDS_MAX`] log records of a container in `dir`. Creates nothing if the log is empty.
 pub async fn keep(engine: &Engine, container: &str, dir: PathBuf) -> Result<(), RuntimeError> {
-    let query = LogQuery { tail: Some(SAVED_RECORDS_MAX), ..LogQuery::default() };
+    let query = LogQuery {
+        tail: Some(SAVED_RECORDS_MAX),
+        ..LogQuery::default()
+    };
     let mut records = read(engine.clone(), container.to_owned(), None, query);
     let mut log = None;
     while let Some(record) = records.next().await {
-        let record =
-            record.map_err(RuntimeError::io("copy the container's log from the Docker Engine to", &dir))?;
+        let record = record.map_err(RuntimeError::io(
+            "copy the container's log from the Docker Engine to",
+            &dir,
+        ))?;
         if log.is_none() {
             crate::files::create_private_dir(&dir)?;
         }
         let log =
             log.get_or_insert_with(|| LogWriter::new(dir.join("log"), dir.join("log.1"), PART_BYTES_MAX));
-        log.append(record.stream, &record.text, record.time).map_err(RuntimeError::io("write", &dir))?;
+        log.append(record.stream, &record.text, record.time)
+            .map_err(RuntimeError::io("write", &dir))?;
     }
     match log {
         Some(mut log) => log.finish(now()).map_err(RuntimeError::io("write", &dir)),
@@ -219,21 +268,28 @@ mod tests {
     #[test]
     fn error_frame_of_engine_is_not_task_output() {
         let message = Bytes::from_static(b"\x03\0\0\0\0\0\0\x14Error grabbing logs\n");
-        let error = reject_error_frame(LogOutput::Console { message: message.clone() }).unwrap_err();
+        let error = reject_error_frame(LogOutput::Console {
+            message: message.clone(),
+        })
+        .unwrap_err();
         assert!(error.to_string().ends_with(": Error grabbing logs"), "{error}");
         assert!(reject_error_frame(LogOutput::StdOut { message }).is_ok());
     }
 
     #[test]
     fn timestamps_of_log_records_are_parsed_and_made_strictly_increasing() {
-        let message = |text: &'static str| LogOutput::StdErr { message: Bytes::from_static(text.as_bytes()) };
+        let message = |text: &'static str| LogOutput::StdErr {
+            message: Bytes::from_static(text.as_bytes()),
+        };
         let first = record(message("1970-01-01T00:00:00.000000005Z a b\n"));
         assert_eq!(
             (first.time, first.stream, &first.text[..]),
             (Timestamp(5), OutputStream::Stderr, &b"a b\n"[..])
         );
-        let same =
-            with_monotonic_time(Some(first.time), record(message("1970-01-01T00:00:00.000000005Z \n")));
+        let same = with_monotonic_time(
+            Some(first.time),
+            record(message("1970-01-01T00:00:00.000000005Z \n")),
+        );
         assert_eq!((same.time, &same.text[..]), (Timestamp(6), &b"\n"[..]));
         let rest = record(message("of a line\n"));
         assert_eq!(rest.time, Timestamp::ZERO);

@@ -49,7 +49,11 @@ fn owner(field: &'static str, text: &str) -> Result<u32, RuntimeError> {
         field,
         reason: format!("{text:?}: the Docker runtime requires a numeric ID"),
     };
-    if text.is_empty() { Ok(0) } else { text.parse().map_err(refused) }
+    if text.is_empty() {
+        Ok(0)
+    } else {
+        text.parse().map_err(refused)
+    }
 }
 
 /// Ensures that `dir` is on a tmpfs, normally by mounting one there.

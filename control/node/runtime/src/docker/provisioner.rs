@@ -4,13 +4,13 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mesh_core::id::TaskId;
-use mesh_core::spec::LogDriver;
+use mesh_model::id::TaskId;
+use mesh_model::spec::LogDriver;
 use nix::libc::SIGTERM;
 use tokio::time::timeout;
 
 use super::task_dir::{FORMAT, TaskDir, TaskRecord};
-use super::{Inner, SAVE_LOG_TIMEOUT, create, logs, support};
+use super::{DockerVolumes, Inner, SAVE_LOG_TIMEOUT, create, logs, support};
 use crate::blocking::blocking;
 use crate::error::{Origin, RuntimeError, StartFailure};
 use crate::health::HealthCheck;
@@ -20,11 +20,15 @@ use crate::native::process::ProcessIdentity;
 use crate::native::provisioner::{etc_files, validate};
 use crate::netns;
 use crate::task::{PreparedTask, TaskLaunch};
+use crate::volume::{VolumeSpec, Volumes, record_first_fill};
 
 /// Returns the error for a container that exited before its task's program was started.
 pub fn early_exit_error() -> RuntimeError {
     let reason = "the container exited before its task was started".to_owned();
-    RuntimeError::Start(StartFailure { origin: Origin::Node, reason })
+    RuntimeError::Start(StartFailure {
+        origin: Origin::Node,
+        reason,
+    })
 }
 
 /// Makes `/etc/hosts` and `/etc/resolv.conf` writable in a container, by mounting copies over the read-only files. The
@@ -39,7 +43,9 @@ async fn mount_writable_etc(
 ) -> Result<(), RuntimeError> {
     let [hosts, _, resolv_conf] = etc_files(launch, container_id);
     let files = [hosts, resolv_conf].map(|(name, text)| (format!("/etc/{name}"), text));
-    let files = files.into_iter().filter(|(path, _)| !launch.read_only && !launch.has_mount(path));
+    let files = files
+        .into_iter()
+        .filter(|(path, _)| !launch.read_only && !launch.has_mount(path));
     let files: Vec<_> = files.collect();
     if files.is_empty() {
         return Ok(());
@@ -73,7 +79,10 @@ impl Inner {
         let resolved = self.images.resolve(&launch.image).await?;
         if resolved.command_line(launch).is_empty() {
             let reason = "no command specified".to_owned();
-            return Err(RuntimeError::Start(StartFailure { origin: Origin::Spec, reason }));
+            return Err(RuntimeError::Start(StartFailure {
+                origin: Origin::Spec,
+                reason,
+            }));
         }
         let lasting = launch.with_lasting_volumes(&resolved.image.config.volumes, now());
         let (has_anonymous_volumes, launch) = (lasting.is_some(), lasting.as_ref().unwrap_or(launch));
@@ -99,6 +108,7 @@ impl Inner {
             }
             other => other?,
         };
+        let volumes = self.volumes_of(launch).await?;
         self.task_dir(launch.id).write_etc(launch, &container_id)?;
         self.engine.start(&container_id).await?;
         let process = self.first_process(&container_id).await?;
@@ -112,12 +122,23 @@ impl Inner {
         ))?;
         mount_writable_etc(launch, &container_id, pidfd.ok_or_else(early_exit_error)?).await?;
         let health = HealthCheck::resolve(&launch.health, &resolved.image.health_config(launch));
-        let stop_signal = launch.stop_signal.or(resolved.image.config.stop_signal).unwrap_or(SIGTERM);
+        let stop_signal = launch
+            .stop_signal
+            .or(resolved.image.config.stop_signal)
+            .unwrap_or(SIGTERM);
         let wanted = launch.clone();
-        let local_data = blocking(move || Ok(wanted.local_data(has_anonymous_volumes))).await?;
-        let prepared = PreparedTask { netns, container_id, health, local_data };
+        let local_data = blocking(move || wanted.local_data(has_anonymous_volumes, &volumes)).await?;
+        let prepared = PreparedTask {
+            netns,
+            container_id,
+            health,
+            local_data,
+        };
         // Drop the contents of secrets and configs, so that they are not written to disk with the task's record.
-        let launch = TaskLaunch { files: Vec::new(), ..launch.clone() };
+        let launch = TaskLaunch {
+            files: Vec::new(),
+            ..launch.clone()
+        };
         let record = TaskRecord {
             format: FORMAT,
             launch,
@@ -131,10 +152,32 @@ impl Inner {
         Ok(record)
     }
 
+    /// Returns the definitions of the volumes of a container that the engine has just created. Records that its new
+    /// anonymous volumes have only the image's files.
+    async fn volumes_of(&self, launch: &TaskLaunch) -> Result<Vec<VolumeSpec>, RuntimeError> {
+        let names: Vec<_> = launch
+            .options
+            .mounts
+            .iter()
+            .filter_map(|it| it.source.volume_name())
+            .collect();
+        if launch.volume_creator.is_none() || names.iter().all(|name| launch.stamps.contains_key(*name)) {
+            return Ok(Vec::new());
+        }
+        let mut volumes = DockerVolumes::new(&self.config).list().await?;
+        volumes.retain(|volume| names.contains(&volume.spec.name.as_str()));
+        for volume in volumes.iter().filter(|volume| volume.was_created_for(launch)) {
+            record_first_fill(&volume.mountpoint);
+        }
+        Ok(volumes.into_iter().map(|volume| volume.spec).collect())
+    }
+
     /// Returns the task's log driver, which is the engine's default driver unless the task names one.
     async fn log_driver(&self, launch: &TaskLaunch) -> Result<LogDriver, RuntimeError> {
         let own = launch.options.log_driver.clone();
-        let (mut name, options) = own.map(|driver| (driver.name, driver.options)).unwrap_or_default();
+        let (mut name, options) = own
+            .map(|driver| (driver.name, driver.options))
+            .unwrap_or_default();
         if name.is_empty() {
             name = self.engine.settings().await?.log_driver;
         }
@@ -172,17 +215,27 @@ impl Inner {
         }
         let (dir, netns, kept) = (self.task_dir(task), self.netns(task), self.logs.clone());
         let removed = blocking(move || {
-            let removed = [netns::remove(&netns).err(), dir.remove().err(), kept.prune(|_| false).err()];
+            let removed = [
+                netns::remove(&netns).err(),
+                dir.remove().err(),
+                kept.prune(|_| false).err(),
+            ];
             Ok(removed)
         });
         errors.extend(removed.await?.into_iter().flatten());
-        if errors.is_empty() { Ok(()) } else { Err(RuntimeError::Cleanup { task, errors }) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(RuntimeError::Cleanup { task, errors })
+        }
     }
 
     /// Saves a container's most recent log records, so that users can still see why a removed task failed.
     async fn save_log(&self, task: TaskId, container: &str) {
         let keeping = logs::keep(&self.engine, container, self.logs.of(task));
-        let kept = timeout(SAVE_LOG_TIMEOUT, keeping).await.map_err(|_| "timed out".to_owned());
+        let kept = timeout(SAVE_LOG_TIMEOUT, keeping)
+            .await
+            .map_err(|_| "timed out".to_owned());
         if let Err(reason) = kept.and_then(|kept| kept.map_err(|error| error.to_string())) {
             tracing::warn!(%task, reason, "failed to save the log of a removed task");
         }

@@ -38,10 +38,12 @@ const REPORT_MAX: u64 = 16 << 10;
 pub fn create_fifos(dir: &Path) -> Result<(), RuntimeError> {
     for name in [GO, REPORT] {
         let path = dir.join(name);
-        let created = mkfifo(&path, Mode::empty()).map_err(io::Error::from).and_then(|()| {
-            let any = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-            std::fs::set_permissions(&path, any)
-        });
+        let created = mkfifo(&path, Mode::empty())
+            .map_err(io::Error::from)
+            .and_then(|()| {
+                let any = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+                std::fs::set_permissions(&path, any)
+            });
         created.map_err(RuntimeError::io("create", path))?;
     }
     Ok(())
@@ -66,23 +68,38 @@ fn open(dir: &Path) -> io::Result<Sender> {
 /// signal.
 pub async fn release(dir: &Path) -> Result<(), RuntimeError> {
     let io = |doing| RuntimeError::io(doing, dir.join(GO));
-    let mut go = wait_for_gate(dir).await.map_err(io("open the container's start FIFO"))?;
+    let mut go = wait_for_gate(dir)
+        .await
+        .map_err(io("open the container's start FIFO"))?;
     let report = OpenOptions::new()
         .open_receiver(dir.join(REPORT))
-        .map_err(RuntimeError::io("open the container's status FIFO", dir.join(REPORT)))?;
+        .map_err(RuntimeError::io(
+            "open the container's status FIFO",
+            dir.join(REPORT),
+        ))?;
     // Discard any stale error message that a previous daemon process left unread in the `REPORT` FIFO.
     let _earlier = report.try_read(&mut [0; 4096]);
-    go.write_all(b"\n").await.map_err(io("write to the container's start FIFO"))?;
+    go.write_all(b"\n")
+        .await
+        .map_err(io("write to the container's start FIFO"))?;
     let mut line = String::new();
     let mut report = BufReader::new(report.take(REPORT_MAX));
     let read = timeout(GATE_TIMEOUT, report.read_line(&mut line)).await;
     let read = read.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-    read.map_err(RuntimeError::io("read the container's status FIFO", dir.join(REPORT)))?;
+    read.map_err(RuntimeError::io(
+        "read the container's status FIFO",
+        dir.join(REPORT),
+    ))?;
     if line.is_empty() {
         return Ok(());
     }
-    let unparsed = |_| StartFailure { origin: Origin::Task, reason: line.trim().to_owned() };
-    Err(RuntimeError::Start(serde_json::from_str(&line).unwrap_or_else(unparsed)))
+    let unparsed = |_| StartFailure {
+        origin: Origin::Task,
+        reason: line.trim().to_owned(),
+    };
+    Err(RuntimeError::Start(
+        serde_json::from_str(&line).unwrap_or_else(unparsed),
+    ))
 }
 
 async fn wait_for_gate(dir: &Path) -> io::Result<Sender> {

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mesh_core::id::TaskId;
-use mesh_core::time::Timestamp;
+use mesh_model::id::TaskId;
+use mesh_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::create::Binding;
@@ -81,7 +81,10 @@ impl TaskDir {
 
     /// Returns the task's start time. The end time in the result is always `None`, because it is not persisted.
     pub fn times(&self) -> RunTimes {
-        RunTimes { started: modified_time(&self.0.join("started.json")), ended: None }
+        RunTimes {
+            started: modified_time(&self.0.join("started.json")),
+            ended: None,
+        }
     }
 
     /// Records that the daemon is about to start the task's program.

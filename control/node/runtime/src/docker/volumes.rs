@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use async_trait::async_trait;
 use bollard::models::{Volume as EngineVolume, VolumeCreateRequest};
 use bollard::query_parameters::{ListContainersOptions, ListVolumesOptions, RemoveVolumeOptions};
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 
 use super::DockerConfig;
 use super::engine::Engine;
@@ -38,12 +38,23 @@ impl DockerVolumes {
     /// Returns the IDs of the containers that use each volume, keyed by the volume's name in the engine. Includes
     /// containers that are not tasks.
     async fn users(&self) -> Result<HashMap<String, Vec<String>>, RuntimeError> {
-        let options = ListContainersOptions { all: true, ..Default::default() };
-        let containers = self.engine.call(async |docker| docker.list_containers(Some(options)).await).await?;
+        let options = ListContainersOptions {
+            all: true,
+            ..Default::default()
+        };
+        let containers = self
+            .engine
+            .call(async |docker| docker.list_containers(Some(options)).await)
+            .await?;
         let mut users: HashMap<String, Vec<String>> = HashMap::new();
         for container in containers {
             let id = container.id.unwrap_or_default();
-            for name in container.mounts.into_iter().flatten().filter_map(|mount| mount.name) {
+            for name in container
+                .mounts
+                .into_iter()
+                .flatten()
+                .filter_map(|mount| mount.name)
+            {
                 users.entry(name).or_default().push(id.clone());
             }
         }
@@ -54,7 +65,9 @@ impl DockerVolumes {
     /// Returns `None` if the volume's name lacks this node's prefix.
     fn volume(&self, found: EngineVolume, users: &mut HashMap<String, Vec<String>>) -> Option<Volume> {
         let name = found.name.strip_prefix(&self.prefix)?.to_owned();
-        let created = found.created_at.and_then(|time| time.parse::<jiff::Timestamp>().ok());
+        let created = found
+            .created_at
+            .and_then(|time| time.parse::<jiff::Timestamp>().ok());
         let created = created.and_then(|time| u64::try_from(time.as_nanosecond()).ok());
         let is_plain = found.driver == crate::volume::LOCAL && found.options.is_empty();
         Some(Volume {
@@ -80,10 +93,14 @@ impl Volumes for DockerVolumes {
 
     async fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
         let mut users = self.users().await?;
-        let listed = self.engine.call(async |docker| docker.list_volumes(None::<ListVolumesOptions>).await);
+        let listed = self
+            .engine
+            .call(async |docker| docker.list_volumes(None::<ListVolumesOptions>).await);
         let found = listed.await?.volumes.unwrap_or_default();
-        let mut volumes: Vec<_> =
-            found.into_iter().filter_map(|volume| self.volume(volume, &mut users)).collect();
+        let mut volumes: Vec<_> = found
+            .into_iter()
+            .filter_map(|volume| self.volume(volume, &mut users))
+            .collect();
         volumes.sort_unstable_by(|a, b| a.spec.name.cmp(&b.spec.name));
         Ok(volumes)
     }
@@ -96,26 +113,42 @@ impl Volumes for DockerVolumes {
             labels: Some(spec.labels.into_iter().collect()),
             cluster_volume_spec: None,
         };
-        let created = self.engine.call(async |docker| docker.create_volume(request).await).await?;
+        let created = self
+            .engine
+            .call(async |docker| docker.create_volume(request).await)
+            .await?;
         let volume = self.volume(created, &mut self.users().await?);
         volume.ok_or(RuntimeError::NoSuchVolume { name: spec.name })
     }
 
     async fn foreign_process(&self, container: &str) -> Result<Option<u32>, RuntimeError> {
         let pid = self.engine.state(container).await?.and_then(|state| state.pid);
-        Ok(pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0))
+        Ok(pid
+            .and_then(|pid| u32::try_from(pid).ok())
+            .filter(|pid| *pid != 0))
     }
 
     async fn remove(&self, name: &str) -> Result<u64, RuntimeError> {
-        let found = self.list().await?.into_iter().find(|volume| volume.spec.name == name);
-        let volume = found.ok_or_else(|| RuntimeError::NoSuchVolume { name: name.to_owned() })?;
+        let found = self
+            .list()
+            .await?
+            .into_iter()
+            .find(|volume| volume.spec.name == name);
+        let volume = found.ok_or_else(|| RuntimeError::NoSuchVolume {
+            name: name.to_owned(),
+        })?;
         if !volume.users.is_empty() {
-            return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
+            return Err(RuntimeError::VolumeInUse {
+                name: name.to_owned(),
+                users: volume.users,
+            });
         }
         let mountpoint = volume.mountpoint.clone();
         let freed = blocking(move || Ok(disk_usage(&mountpoint))).await?;
         let (full, none) = (format!("{}{name}", self.prefix), None::<RemoveVolumeOptions>);
-        self.engine.call(async |docker| docker.remove_volume(&full, none).await).await?;
+        self.engine
+            .call(async |docker| docker.remove_volume(&full, none).await)
+            .await?;
         self.marks.forget(&volume)?;
         Ok(freed)
     }

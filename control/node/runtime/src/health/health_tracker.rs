@@ -4,12 +4,19 @@
 //! start interval until then. Its failures count only after the start period, and only once in each regular interval.
 //! One failure makes a healthy task `Failing`, which removes it from the load balancers.
 //! `retries` consecutive failures make a task `Unhealthy`, and the agent then stops it.
+//!
+//! While its node is starved, the timeouts of a task that has served make it `Failing`, but do not count for up to
+//! [`STARVATION_GRACE`]. A replacement would be just as slow, and its start would add to the load.
 
 use std::time::Duration;
 
-use mesh_core::object::Health;
+use mesh_model::object::Health;
 
-use super::{HealthCheck, ProbeOutcome};
+use super::{HealthCheck, ProbeOutcome, Verdict};
+use crate::starvation::Resource;
+
+/// Maximum time for which a task's timeouts do not count because its node is starved. A passing check renews the time.
+pub const STARVATION_GRACE: Duration = Duration::from_mins(10);
 
 /// Time after a task starts during which a failed health check is not reported. The delay applies only within the
 /// health check's start period. Most tasks fail their first check and pass the next. Reporting that first failure would
@@ -31,6 +38,8 @@ pub struct HealthTracker {
     failures: u32,
     /// Time from which the next failure of a starting task counts.
     counts_from: Duration,
+    /// Start of the first check that timed out on a starved node since a check last passed.
+    starved_since: Option<Duration>,
     /// Output of the last check, if the check failed.
     output: Option<String>,
     /// The status that was last reported: the task's health, whether `failures` was above 0, and the output of the
@@ -45,13 +54,18 @@ pub struct HealthTracker {
 impl HealthTracker {
     /// Creates a tracker that continues from the task's last known health. `Health::None` becomes `Starting`.
     pub fn new(check: HealthCheck, known: Health) -> Self {
-        let health = if known == Health::None { Health::Starting } else { known };
+        let health = if known == Health::None {
+            Health::Starting
+        } else {
+            known
+        };
         let is_failing = health == Health::Failing;
         Self {
             counts_from: check.start_period,
             check,
             health,
             failures: is_failing.into(),
+            starved_since: None,
             output: None,
             reported: (known, is_failing, None),
             next_report: FIRST_REPORT_DELAY,
@@ -96,12 +110,34 @@ impl HealthTracker {
     }
 
     /// Records the result of a check that ran from `begun` to `ended`, and returns the task's new health.
-    pub fn record(&mut self, begun: Duration, ended: Duration, outcome: &ProbeOutcome) -> Health {
+    ///
+    /// `excuse` is called only if a serving task's check has timed out. It returns the resource of which the task is
+    /// starved through no fault of its own, if any.
+    pub fn record(
+        &mut self,
+        begun: Duration,
+        ended: Duration,
+        outcome: &ProbeOutcome,
+        excuse: impl FnOnce() -> Option<Resource>,
+    ) -> Health {
+        if outcome.verdict == Verdict::TimedOut
+            && matches!(self.health, Health::Healthy | Health::Failing)
+            && let Some(resource) = excuse()
+            && ended < *self.starved_since.get_or_insert(begun) + STARVATION_GRACE
+        {
+            self.output = Some(format!(
+                "{} while the node is starved of {resource}",
+                outcome.output
+            ));
+            self.health = Health::Failing;
+            return self.health;
+        }
         let early = self.health == Health::Starting && begun < self.counts_from;
-        self.output = (!outcome.healthy).then(|| outcome.output.clone());
-        match (outcome.healthy, early) {
+        self.output = (!outcome.is_healthy()).then(|| outcome.output.clone());
+        match (outcome.is_healthy(), early) {
             (true, _) => {
                 self.failures = 0;
+                self.starved_since = None;
                 self.health = Health::Healthy;
             }
             (false, true) => {}
@@ -130,7 +166,11 @@ impl HealthTracker {
             // The extra checks do not postpone the next check that counts.
             Health::Starting => {
                 let until_counted = self.counts_from.checked_sub(now).filter(|it| !it.is_zero());
-                Some(self.check.start_interval.min(until_counted.unwrap_or(self.check.interval)))
+                Some(
+                    self.check
+                        .start_interval
+                        .min(until_counted.unwrap_or(self.check.interval)),
+                )
             }
             _ => Some(self.check.interval),
         }
@@ -139,7 +179,7 @@ impl HealthTracker {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::spec::{HealthConfig, HealthTest};
+    use mesh_model::spec::{HealthConfig, HealthTest};
 
     use super::*;
     use crate::health::Probe;
@@ -167,13 +207,15 @@ mod tests {
         let (mut now, mut changes, mut known) = (0, Vec::new(), tracker.health);
         while now <= until {
             let outcome = ProbeOutcome::exited(i32::from(!healthy(now)), String::new());
-            let health = tracker.record(millis(now), millis(now + 10), &outcome);
+            let health = tracker.record(millis(now), millis(now + 10), &outcome, || None);
             now += 10;
             if health != known {
                 changes.push((now, health));
                 known = health;
             }
-            let Some(wait) = tracker.next_probe_in(millis(now)) else { break };
+            let Some(wait) = tracker.next_probe_in(millis(now)) else {
+                break;
+            };
             assert!(!wait.is_zero(), "the delay between checks is never zero");
             now += u64::try_from(wait.as_millis()).unwrap();
         }
@@ -184,26 +226,38 @@ mod tests {
     /// the check for a given second. Returns the health reports that the tracker produces, each as its time in seconds
     /// and the check's output.
     fn reports(outcome: impl Fn(u64) -> ProbeOutcome) -> Vec<(u64, Option<String>)> {
-        let check = HealthCheck { start_period: Duration::from_hours(2), ..check() };
+        let check = HealthCheck {
+            start_period: Duration::from_hours(2),
+            ..check()
+        };
         let mut tracker = HealthTracker::new(check, Health::Starting);
         let report = |second| {
             let now = Duration::from_secs(second);
-            tracker.record(now, now, &outcome(second));
-            tracker.next_report_in(now)?.is_zero().then(|| (second, tracker.take_report(now).1))
+            tracker.record(now, now, &outcome(second), || None);
+            tracker
+                .next_report_in(now)?
+                .is_zero()
+                .then(|| (second, tracker.take_report(now).1))
         };
         (0..3600).filter_map(report).collect()
     }
 
     #[test]
     fn failed_health_checks_are_not_reported_in_first_two_seconds() {
-        assert_eq!(reports(|second| ProbeOutcome::exited(i32::from(second < 2), String::new())), [(2, None)]);
+        assert_eq!(
+            reports(|second| ProbeOutcome::exited(i32::from(second < 2), String::new())),
+            [(2, None)]
+        );
     }
 
     #[test]
     fn failed_health_check_is_reported_again_only_if_its_output_differs() {
         let output = |second| if second < 100 { "refused" } else { "503" }.to_owned();
         let expected = [(2, Some(output(2))), (100, Some(output(100)))];
-        assert_eq!(reports(|second| ProbeOutcome::exited(1, output(second))), expected);
+        assert_eq!(
+            reports(|second| ProbeOutcome::exited(1, output(second))),
+            expected
+        );
     }
 
     #[test]
@@ -211,7 +265,12 @@ mod tests {
         let reports = reports(|second| ProbeOutcome::exited(1, second.to_string()));
         let times: Vec<_> = reports.iter().map(|(second, _)| *second).take(9).collect();
         assert_eq!(times, [2, 7, 17, 37, 77, 157, 317, 617, 917]);
-        assert!(reports.iter().all(|(second, output)| *output == Some(second.to_string())), "{reports:?}");
+        assert!(
+            reports
+                .iter()
+                .all(|(second, output)| *output == Some(second.to_string())),
+            "{reports:?}"
+        );
     }
 
     #[test]
@@ -224,7 +283,9 @@ mod tests {
 
     #[test]
     fn start_interval_is_used_for_health_checks_during_start_period() {
-        let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |now| now >= 500);
+        let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |now| {
+            now >= 500
+        });
         assert_eq!(changes, [(560, Health::Healthy)]);
     }
 
@@ -234,37 +295,64 @@ mod tests {
         // A failed health check is counted only after the start period. The first three counted checks begin at 1100,
         // 2110 and 3120 ms, and each takes 10 ms.
         assert_eq!(changes, [(3130, Health::Unhealthy)]);
-        let no_start_period = HealthCheck { start_period: Duration::ZERO, ..check() };
-        let changes = simulate(HealthTracker::new(no_start_period, Health::None), 60_000, |_| false);
+        let no_start_period = HealthCheck {
+            start_period: Duration::ZERO,
+            ..check()
+        };
+        let changes = simulate(HealthTracker::new(no_start_period, Health::None), 60_000, |_| {
+            false
+        });
         assert_eq!(changes, [(2030, Health::Unhealthy)]);
     }
 
     #[test]
     fn task_becomes_healthy_when_check_passes_after_start_period() {
-        let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |now| now > 2000);
+        let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |now| {
+            now > 2000
+        });
         assert_eq!(changes, [(2100, Health::Healthy)]);
     }
 
     #[test]
     fn starting_task_is_checked_often_without_extra_failures() {
-        let config = HealthConfig { test: HealthTest::Shell("x".to_owned()), ..HealthConfig::default() };
+        let config = HealthConfig {
+            test: HealthTest::Shell("x".to_owned()),
+            ..HealthConfig::default()
+        };
         let tracker = || HealthTracker::new(HealthCheck::resolve(&config, &config).unwrap(), Health::None);
-        assert_eq!(simulate(tracker(), 100_000, |now| now > 3000), [(3040, Health::Healthy)]);
-        assert_eq!(simulate(tracker(), 100_000, |_| false), [(60_030, Health::Unhealthy)]);
+        assert_eq!(
+            simulate(tracker(), 100_000, |now| now > 3000),
+            [(3040, Health::Healthy)]
+        );
+        assert_eq!(
+            simulate(tracker(), 100_000, |_| false),
+            [(60_030, Health::Unhealthy)]
+        );
     }
 
     #[test]
     fn first_passing_health_check_ends_the_start_period() {
-        let long = HealthCheck { start_period: millis(3_600_000), ..check() };
+        let long = HealthCheck {
+            start_period: millis(3_600_000),
+            ..check()
+        };
         let changes = simulate(HealthTracker::new(long, Health::None), 60_000, |now| now == 0);
-        assert_eq!(changes, [(10, Health::Healthy), (1020, Health::Failing), (3040, Health::Unhealthy)]);
+        assert_eq!(
+            changes,
+            [
+                (10, Health::Healthy),
+                (1020, Health::Failing),
+                (3040, Health::Unhealthy)
+            ]
+        );
     }
 
     #[test]
     fn failure_count_is_reset_when_health_check_passes() {
         // Every third check passes, so the task never reaches three consecutive failures.
-        let changes =
-            simulate(HealthTracker::new(check(), Health::None), 10_000, |now| (now / 1000).is_multiple_of(3));
+        let changes = simulate(HealthTracker::new(check(), Health::None), 10_000, |now| {
+            (now / 1000).is_multiple_of(3)
+        });
         let states: Vec<_> = changes.iter().map(|(_, health)| *health).collect();
         assert!(states.len() >= 5, "{changes:?}");
         for pair in states.chunks(2) {
@@ -277,8 +365,13 @@ mod tests {
 
     #[test]
     fn first_failure_makes_task_unhealthy_if_retries_is_one() {
-        let strict = HealthCheck { retries: 1, ..check() };
-        let changes = simulate(HealthTracker::new(strict, Health::Healthy), 60_000, |now| now < 2000);
+        let strict = HealthCheck {
+            retries: 1,
+            ..check()
+        };
+        let changes = simulate(HealthTracker::new(strict, Health::Healthy), 60_000, |now| {
+            now < 2000
+        });
         assert_eq!(changes, [(2030, Health::Unhealthy)]);
     }
 
@@ -293,13 +386,77 @@ mod tests {
             [(1020, Health::Unhealthy)],
             "a failing task is adopted with one failure"
         );
-        assert_eq!(adopted(Health::Healthy, false), [(10, Health::Failing), (2030, Health::Unhealthy)]);
+        assert_eq!(
+            adopted(Health::Healthy, false),
+            [(10, Health::Failing), (2030, Health::Unhealthy)]
+        );
+    }
+
+    /// Records one check per second for an hour. Returns the second in which the task becomes unhealthy.
+    fn unhealthy_at(
+        known: Health,
+        outcome: impl Fn(u64) -> ProbeOutcome,
+        is_starved: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let mut tracker = HealthTracker::new(check(), known);
+        (0..3600).find(|second| {
+            let now = Duration::from_secs(*second);
+            let excuse = || is_starved(*second).then_some(Resource::Cpu);
+            let outcome = outcome(*second);
+            let health = tracker.record(now, now, &outcome, excuse);
+            assert_eq!(health.serves(), outcome.is_healthy());
+            health == Health::Unhealthy
+        })
+    }
+
+    fn timeout(_second: u64) -> ProbeOutcome {
+        ProbeOutcome::timed_out(check().timeout)
+    }
+
+    #[test]
+    fn timeouts_on_starved_node_count_after_ten_minutes() {
+        assert_eq!(unhealthy_at(Health::Healthy, timeout, |_| false), Some(2));
+        assert_eq!(unhealthy_at(Health::Healthy, timeout, |_| true), Some(602));
+    }
+
+    #[test]
+    fn task_keeps_its_retries_until_starvation_ends() {
+        assert_eq!(
+            unhealthy_at(Health::Healthy, timeout, |second| second < 100),
+            Some(102)
+        );
+    }
+
+    #[test]
+    fn only_passing_check_renews_starvation_grace() {
+        assert_eq!(
+            unhealthy_at(Health::Healthy, timeout, |second| second != 300),
+            Some(601)
+        );
+        let passes_once = |second| match second {
+            300 => ProbeOutcome::exited(0, String::new()),
+            _ => timeout(second),
+        };
+        assert_eq!(unhealthy_at(Health::Healthy, passes_once, |_| true), Some(903));
+    }
+
+    #[test]
+    fn starvation_excuses_neither_failures_nor_starting_tasks() {
+        let failure = |_| ProbeOutcome::exited(1, String::new());
+        assert_eq!(unhealthy_at(Health::Healthy, failure, |_| true), Some(2));
+        assert_eq!(unhealthy_at(Health::Starting, timeout, |_| true), Some(3));
     }
 
     #[test]
     fn start_grace_spares_slow_starter_until_its_deadline() {
         let tracker = || HealthTracker::new(check().with_start_grace(Some(millis(30_000))), Health::None);
-        assert!(matches!(simulate(tracker(), 60_000, |now| now > 20_000)[..], [(_, Health::Healthy)]));
-        assert!(matches!(simulate(tracker(), 60_000, |_| false)[..], [(30_000.., Health::Unhealthy)]));
+        assert!(matches!(
+            simulate(tracker(), 60_000, |now| now > 20_000)[..],
+            [(_, Health::Healthy)]
+        ));
+        assert!(matches!(
+            simulate(tracker(), 60_000, |_| false)[..],
+            [(30_000.., Health::Unhealthy)]
+        ));
     }
 }

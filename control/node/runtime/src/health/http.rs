@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use mesh_core::port::Port;
+use mesh_model::port::Port;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
@@ -35,11 +35,16 @@ pub async fn probe(
         let socket = netns::run_in(netns, open_socket).await?;
         io::Result::Ok(get(socket, port, path).await)
     };
-    let Ok(result) = timeout(limit, result).await else { return Ok(ProbeOutcome::timed_out(limit)) };
+    let Ok(result) = timeout(limit, result).await else {
+        return Ok(ProbeOutcome::timed_out(limit));
+    };
     Ok(match result.map_err(node_error)? {
         Ok(status) => {
             let healthy = (200..400).contains(&status.as_u16());
-            ProbeOutcome::exited(i32::from(!healthy), format!("GET {path} on port {port}: {status}"))
+            ProbeOutcome::exited(
+                i32::from(!healthy),
+                format!("GET {path} on port {port}: {status}"),
+            )
         }
         Err(error) if Origin::of_io(&error) == Origin::Node => return Err(node_error(error)),
         Err(error) => ProbeOutcome::exited(1, format!("GET {path} on port {port}: {error}")),
@@ -50,15 +55,21 @@ async fn get(socket: OwnedFd, port: Port, path: &str) -> io::Result<StatusCode> 
     let socket = TcpSocket::from_std_stream(TcpStream::from(socket));
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.get()));
     let stream = socket.connect(address).await?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
     let request = Request::get(path)
         .header("host", address.to_string())
         .header("user-agent", "meshd-health")
         .header("connection", "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;
-    let responded = async { sender.send_request(request).await.map(|response| response.status()) };
+    let responded = async {
+        sender
+            .send_request(request)
+            .await
+            .map(|response| response.status())
+    };
     tokio::select! {
         status = responded => status.map_err(io::Error::other),
         // Poll the HTTP connection while waiting for the response, because the request makes no progress otherwise. A

@@ -1,12 +1,12 @@
 //! The most recent health check results of a task, which `docker inspect` shows as `State.Health`.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
+use parking_lot::Mutex;
 
 use super::ProbeOutcome;
-use crate::mutex::locked;
 
 /// Maximum number of health check results that are kept for each task. Docker keeps the same number.
 const RESULTS_MAX: usize = 5;
@@ -38,7 +38,7 @@ pub struct HealthLog(Arc<Mutex<HealthHistory>>);
 impl HealthLog {
     /// Appends a result, and drops the oldest result if the log is full.
     pub fn push(&self, result: HealthResult, failing_streak: u32) {
-        let mut history = locked(&self.0);
+        let mut history = self.0.lock();
         if history.results.len() == RESULTS_MAX {
             history.results.pop_front();
         }
@@ -48,6 +48,6 @@ impl HealthLog {
 
     /// Returns a copy of the current contents.
     pub fn history(&self) -> HealthHistory {
-        locked(&self.0).clone()
+        self.0.lock().clone()
     }
 }

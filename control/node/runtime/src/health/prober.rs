@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::object::Health;
+use mesh_model::id::TaskId;
+use mesh_model::object::Health;
 use mesh_process::essential;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use crate::health::log::{HealthLog, HealthResult};
 use crate::health::{HealthCheck, ProbeOutcome};
 use crate::native::clock::now;
 use crate::runtime::Runtime;
+use crate::starvation::Starvation;
 
 /// Maximum delay before retrying a health check that could not run because of a problem on the node.
 const NODE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -38,22 +39,20 @@ impl Drop for Prober {
 }
 
 impl Prober {
-    /// Starts the health checks of a task. `age` is the time since the task started, and `health` is its last known
-    /// health.
+    /// Starts the health checks of a task. `age` is the time since the task started.
     ///
     /// Every result is appended to `log`. Whenever a report is due (see [`HealthTracker::next_report_in`]), `report` is
     /// called with the task's health and, if the last check failed, an error message.
     pub fn start(
         runtime: Arc<dyn Runtime>,
         task: TaskId,
-        check: HealthCheck,
+        tracker: HealthTracker,
         age: Duration,
-        health: Health,
+        starvation: Starvation,
         log: HealthLog,
         report: impl Fn(Health, Option<String>) + Send + Sync + 'static,
     ) -> Self {
-        let tracker = HealthTracker::new(check, health);
-        let probes = async move { run(&*runtime, task, tracker, age, &log, report).await };
+        let probes = async move { run(&*runtime, task, tracker, age, &starvation, &log, report).await };
         Self(essential::spawn("health checks", probes).abort_handle())
     }
 }
@@ -63,6 +62,7 @@ async fn run(
     task: TaskId,
     mut tracker: HealthTracker,
     age: Duration,
+    starvation: &Starvation,
     log: &HealthLog,
     report: impl Fn(Health, Option<String>),
 ) {
@@ -97,8 +97,15 @@ async fn run(
             }
         };
         last_discarded = false;
-        tracker.record(at, age(), &outcome);
-        log.push(HealthResult { start, end: now(), outcome }, tracker.failing_streak());
+        tracker.record(at, age(), &outcome, || starvation.excuse(task));
+        log.push(
+            HealthResult {
+                start,
+                end: now(),
+                outcome,
+            },
+            tracker.failing_streak(),
+        );
         let next_probe = tracker.next_probe_in(age());
         let next_report = tracker.next_report_in(age());
         let next_report = next_report.filter(|wait| *wait <= next_probe.unwrap_or_default());
@@ -108,7 +115,10 @@ async fn run(
                 tokio::time::sleep(wait).await;
             }
             let (health, output) = tracker.take_report(age());
-            report(health, output.map(|output| format!("health check failed: {output}")));
+            report(
+                health,
+                output.map(|output| format!("health check failed: {output}")),
+            );
         }
         let Some(wait) = next_probe else { return };
         tokio::time::sleep(wait.saturating_sub(next_report.unwrap_or_default())).await;
@@ -135,7 +145,9 @@ async fn probe(runtime: &dyn Runtime, task: TaskId, check: &HealthCheck, last_di
     let begun = Instant::now();
     match runtime.probe(&task, &check.probe, check.timeout).await {
         Ok(outcome)
-            if !outcome.healthy && !last_discarded && begun.elapsed() > check.timeout + STALL_THRESHOLD =>
+            if !outcome.is_healthy()
+                && !last_discarded
+                && begun.elapsed() > check.timeout + STALL_THRESHOLD =>
         {
             Probed::Node(
                 "the health check ended long after its timeout; the node may have stalled".to_owned(),

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use mesh_image::Digest;
@@ -10,12 +9,12 @@ pub use mesh_image::registry::RegistryError;
 use mesh_image::registry::{DOCKER_DIR, ImageName, Registry};
 use mesh_login::{ConfigFile, HUB, host_of, registry_of};
 pub use mesh_login::{HEADER, Login};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
-use crate::mutex::locked;
 
 /// Maximum number of images whose platforms are cached.
 const CACHED_PLATFORMS_MAX: usize = 256;
@@ -49,7 +48,12 @@ pub struct PullStep {
 /// Resolves a reference to its current digest, which costs no pull. Fails if the registry returns an error or takes
 /// longer than `limit`.
 pub async fn look_up(reference: &str, login: Option<Login>, limit: Duration) -> Result<Digest, RuntimeError> {
-    within(limit, reference, with_logins(reference, login, |login| resolve(reference, login))).await
+    within(
+        limit,
+        reference,
+        with_logins(reference, login, |login| resolve(reference, login)),
+    )
+    .await
 }
 
 /// Works like [`look_up`], but uses no credentials at all.
@@ -69,17 +73,44 @@ pub async fn platforms(
     login: Option<Login>,
     limit: Duration,
 ) -> Result<Platforms, RuntimeError> {
-    if let Some((_, platforms)) = locked(&CACHED_PLATFORMS).iter().find(|(known, _)| *known == digest) {
+    if let Some((_, platforms)) = CACHED_PLATFORMS.lock().iter().find(|(known, _)| *known == digest) {
         return Ok(platforms.clone());
     }
     let download = |login| async move { Ok(open(reference, login).await?.platforms(digest).await?) };
     let mut platforms = within(limit, reference, with_logins(reference, login, download)).await?;
     platforms.retain(|(os, architecture)| os.len() + architecture.len() <= 64);
     platforms.truncate(PLATFORMS_MAX);
-    let mut cached = locked(&CACHED_PLATFORMS);
+    let mut cached = CACHED_PLATFORMS.lock();
     cached.push_front((digest, platforms.clone()));
     cached.truncate(CACHED_PLATFORMS_MAX);
     Ok(platforms)
+}
+
+/// Returns the paths at which an image declares volumes. Downloads its manifest and its configuration. Fails as
+/// [`look_up`] does.
+pub async fn volumes(
+    reference: &str,
+    login: Option<Login>,
+    limit: Duration,
+) -> Result<Vec<String>, RuntimeError> {
+    let download = |login| async move {
+        let registry = open(reference, login).await?;
+        let chain = registry.manifests().await?;
+        Ok(registry.config(chain.config()).await?)
+    };
+    let document = within(limit, reference, with_logins(reference, login, download)).await?;
+    Ok(declared_volumes(
+        &serde_json::from_slice(&document).unwrap_or_default(),
+    ))
+}
+
+/// Returns the paths of the volumes in an image's configuration `document`.
+pub fn declared_volumes(document: &serde_json::Value) -> Vec<String> {
+    document["config"]["Volumes"]
+        .as_object()
+        .into_iter()
+        .flat_map(|it| it.keys().cloned())
+        .collect()
 }
 
 async fn within<T>(
@@ -87,10 +118,12 @@ async fn within<T>(
     reference: &str,
     pending: impl Future<Output = Result<T, RuntimeError>>,
 ) -> Result<T, RuntimeError> {
-    timeout(limit, Box::pin(pending)).await.map_err(|_| RegistryError::Unreachable {
-        registry: registry_of(reference).to_owned(),
-        reason: format!("no response within {limit:?}"),
-    })?
+    timeout(limit, Box::pin(pending))
+        .await
+        .map_err(|_| RegistryError::Unreachable {
+            registry: registry_of(reference).to_owned(),
+            reason: format!("no response within {limit:?}"),
+        })?
 }
 
 /// Returns whether `reference` may name a local image, which was loaded directly onto nodes and is in no registry.
@@ -113,14 +146,19 @@ pub fn may_be_local(reference: &str, error: &RegistryError) -> bool {
 
 /// Checks credentials against their registry. Fails if the address is invalid or the registry does not accept them.
 pub async fn check_login(login: Login) -> Result<(), RuntimeError> {
-    let host = Some(host_of(&login.registry)).filter(|host| !host.is_empty()).unwrap_or(HUB);
+    let host = Some(host_of(&login.registry))
+        .filter(|host| !host.is_empty())
+        .unwrap_or(HUB);
     // Build an image reference to identify the registry. The repository name `login` is a placeholder and is never
     // requested.
     let image = format!("{host}/login");
     if !login.is_for(&image) {
         let reason =
             format!("{host:?} is not a registry host: it must contain a dot or a port, or be localhost");
-        return Err(RuntimeError::Invalid { field: "address", reason });
+        return Err(RuntimeError::Invalid {
+            field: "address",
+            reason,
+        });
     }
     Ok(open(&image, Some(login)).await?.check_login().await?)
 }
@@ -171,7 +209,10 @@ pub(crate) async fn with_logins<T, F: Future<Output = Result<T, RuntimeError>>>(
 
 /// Returns whether another login might avoid `error`. A Docker Engine does not tell a denial from a missing image.
 fn is_denial(error: &RuntimeError) -> bool {
-    matches!(error, RuntimeError::Registry(RegistryError::Denied { .. } | RegistryError::Engine { .. }))
+    matches!(
+        error,
+        RuntimeError::Registry(RegistryError::Denied { .. } | RegistryError::Engine { .. })
+    )
 }
 
 #[cfg(test)]
@@ -200,24 +241,48 @@ mod tests {
 
     #[tokio::test]
     async fn denied_login_is_followed_by_one_attempt_without_it() {
-        let expired =
-            Login { password: "expired".into(), registry: "denies.test".into(), ..Login::default() };
+        let expired = Login {
+            password: "expired".into(),
+            registry: "denies.test".into(),
+            ..Login::default()
+        };
         let attempt = async |login: Option<Login>| match login {
-            Some(_) => Err(RegistryError::Engine { reason: "denied".into() }.into()),
+            Some(_) => Err(RegistryError::Engine {
+                reason: "denied".into(),
+            }
+            .into()),
             None => Ok("public"),
         };
-        assert_eq!(with_logins("denies.test/app:1", Some(expired), attempt).await.unwrap(), "public");
+        assert_eq!(
+            with_logins("denies.test/app:1", Some(expired), attempt)
+                .await
+                .unwrap(),
+            "public"
+        );
     }
 
     #[test]
     fn only_docker_hub_and_localhost_errors_allow_fallback_to_local_image() {
         let (registry, reason) = (String::new(), String::new());
-        let denied = RegistryError::Denied { image: String::new(), registry: registry.clone(), reason };
-        let away = RegistryError::Unreachable { registry: registry.clone(), reason: String::new() };
-        let busy = RegistryError::Refused { registry, status: 429, reason: String::new() };
-        for (reference, local) in
-            [("me/app:1", true), ("localhost/app:1", true), ("reg.example/app:1", false)]
-        {
+        let denied = RegistryError::Denied {
+            image: String::new(),
+            registry: registry.clone(),
+            reason,
+        };
+        let away = RegistryError::Unreachable {
+            registry: registry.clone(),
+            reason: String::new(),
+        };
+        let busy = RegistryError::Refused {
+            registry,
+            status: 429,
+            reason: String::new(),
+        };
+        for (reference, local) in [
+            ("me/app:1", true),
+            ("localhost/app:1", true),
+            ("reg.example/app:1", false),
+        ] {
             assert_eq!(
                 [&denied, &away].map(|error| may_be_local(reference, error)),
                 [local; 2],
@@ -231,7 +296,11 @@ mod tests {
     /// a Docker Hub repository name, and the credentials would be sent to Docker Hub.
     #[tokio::test]
     async fn login_rejects_invalid_registry_host() {
-        let login = Login { password: "x".into(), registry: "registry".into(), ..Login::default() };
+        let login = Login {
+            password: "x".into(),
+            registry: "registry".into(),
+            ..Login::default()
+        };
         let refused = check_login(login).await.unwrap_err();
         assert!(matches!(refused, RuntimeError::Invalid { .. }), "{refused}");
     }

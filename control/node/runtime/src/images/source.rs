@@ -1,9 +1,9 @@
-//! Gathers the facts from which [`mesh_core::image::source::decide`] finds the source of an image.
+//! Gathers the facts from which [`mesh_model::image::source::decide`] finds the source of an image.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use mesh_core::image::source::{Facts, Lookup, Precedence, Query, Source, StoredCopy, decide};
+use mesh_model::image::source::{Facts, Lookup, Precedence, Query, Source, StoredCopy, decide};
 
 use super::registries::{Login, RegistryError, look_up, look_up_anonymously, may_be_local};
 use crate::error::RuntimeError;
@@ -42,13 +42,19 @@ pub struct Found {
 pub struct Refusal {
     /// Whether the error suggests that the name has never been in a registry.
     pub is_absent: bool,
+    /// Whether the registry has denied access.
+    pub is_denial: bool,
     pub message: String,
 }
 
 impl<'a> Search<'a> {
     /// Returns the search with the default precedence, which uses `login` or this node's own.
     pub fn new(reference: &'a str, login: Option<Login>) -> Self {
-        Self { reference, precedence: Precedence::LocalImage, access: Access::Login(login) }
+        Self {
+            reference,
+            precedence: Precedence::LocalImage,
+            access: Access::Login(login),
+        }
     }
 
     /// Finds the source from `facts` that already contain the copies on all nodes.
@@ -98,6 +104,7 @@ impl<'a> Search<'a> {
                 RuntimeError::Registry(error) => may_be_local(reference, error),
                 _ => false,
             },
+            is_denial: matches!(error, RuntimeError::Registry(RegistryError::Denied { .. })),
             message: error.to_string(),
         })
     }

@@ -52,8 +52,18 @@ pub enum ForwardError<E> {
 /// Creates a byte stream and returns its two halves.
 pub fn channel() -> (Sender, Receiver) {
     let (sender, receiver) = mpsc::channel(CHUNKS);
-    let receiver = Receiver { chunks: receiver, current: Bytes::new(), ended: false };
-    (Sender { chunks: sender, written: Vec::new() }, receiver)
+    let receiver = Receiver {
+        chunks: receiver,
+        current: Bytes::new(),
+        ended: false,
+    };
+    (
+        Sender {
+            chunks: sender,
+            written: Vec::new(),
+        },
+        receiver,
+    )
 }
 
 fn broken_pipe() -> io::Error {
@@ -77,7 +87,10 @@ impl Sender {
         self,
         parts: &mut (impl Stream<Item = Result<Bytes, E>> + Unpin),
     ) -> Result<bool, ForwardError<E>> {
-        while let Some(part) = timeout(PART_TIMEOUT, parts.next()).await.map_err(|_| ForwardError::Stalled)? {
+        while let Some(part) = timeout(PART_TIMEOUT, parts.next())
+            .await
+            .map_err(|_| ForwardError::Stalled)?
+        {
             if !self.send(part.map_err(ForwardError::Lost)?).await {
                 return Ok(false);
             }
@@ -115,7 +128,9 @@ impl Write for Sender {
         if bytes.is_empty() {
             return Ok(());
         }
-        self.chunks.blocking_send(Chunk::Data(bytes)).map_err(|_| broken_pipe())
+        self.chunks
+            .blocking_send(Chunk::Data(bytes))
+            .map_err(|_| broken_pipe())
     }
 }
 
@@ -195,14 +210,21 @@ mod tests {
         drop(sender);
         let read = tokio::task::spawn_blocking(move || io::copy(&mut receiver, &mut io::sink()));
         assert_eq!(
-            read.await.expect("joined").expect_err("the sender was dropped").kind(),
+            read.await
+                .expect("joined")
+                .expect_err("the sender was dropped")
+                .kind(),
             io::ErrorKind::BrokenPipe
         );
         let (mut sender, receiver) = channel();
         drop(receiver);
         let written = tokio::task::spawn_blocking(move || sender.write_all(&vec![0; CHUNK]));
         assert_eq!(
-            written.await.expect("joined").expect_err("the receiver was dropped").kind(),
+            written
+                .await
+                .expect("joined")
+                .expect_err("the receiver was dropped")
+                .kind(),
             io::ErrorKind::BrokenPipe
         );
     }

@@ -26,7 +26,12 @@ pub fn attach(root: &impl AsFd, tree: &impl AsFd, path: &Path) -> io::Result<()>
 
 /// Opens the caller's root directory (`/`) with `O_PATH`.
 pub fn root() -> io::Result<OwnedFd> {
-    Ok(openat(CWD, "/", OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+    Ok(openat(
+        CWD,
+        "/",
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)
 }
 
 /// Opens `path` as if `root` were the root directory.
@@ -43,7 +48,9 @@ pub fn open_beneath(dir: &impl AsFd, path: &Path) -> io::Result<OwnedFd> {
 fn make(root: &impl AsFd, path: &Path, links: u32) -> io::Result<OwnedFd> {
     let mut found = open(root, Path::new("/"), OFlags::PATH)?;
     let mut at = PathBuf::from("/");
-    let mut parts = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    let mut parts = path
+        .components()
+        .filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     while let Some(part) = parts.next() {
         let next = at.join(part);
         let rest = parts.clone();
@@ -58,7 +65,12 @@ fn make(root: &impl AsFd, path: &Path, links: u32) -> io::Result<OwnedFd> {
                 }
                 if rest.count() == 0 {
                     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-                    drop(openat(&found, part.as_os_str(), flags, Mode::from_raw_mode(0o644))?);
+                    drop(openat(
+                        &found,
+                        part.as_os_str(),
+                        flags,
+                        Mode::from_raw_mode(0o644),
+                    )?);
                 } else {
                     mkdirat(&found, part.as_os_str(), Mode::from_raw_mode(0o755))?;
                 }
@@ -83,7 +95,11 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("mesh-place-{}", std::process::id()));
         let inner = dir.join("root");
         fs::create_dir_all(inner.join("etc")).expect("directory");
-        for (target, link) in [("/../../outside", "up"), ("/run/made", "etc/later"), ("loop", "loop")] {
+        for (target, link) in [
+            ("/../../outside", "up"),
+            ("/run/made", "etc/later"),
+            ("loop", "loop"),
+        ] {
             symlink(target, inner.join(link)).expect("link");
         }
         let root = openat(CWD, &inner, OFlags::PATH | OFlags::DIRECTORY, Mode::empty()).expect("root");
@@ -95,8 +111,11 @@ mod tests {
         assert!(made("/loop/x").is_err());
         assert!(inner.join("a/b/c").is_file() && inner.join("outside/x").is_file());
         assert!(inner.join("run/made/hosts").is_file() && inner.join("y").is_file());
-        let outside: Vec<_> =
-            fs::read_dir(&dir).expect("list").flatten().map(|entry| entry.file_name()).collect();
+        let outside: Vec<_> = fs::read_dir(&dir)
+            .expect("list")
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect();
         assert_eq!(outside, ["root"]);
         fs::remove_dir_all(&dir).expect("remove");
     }

@@ -48,22 +48,41 @@ impl Forwarder {
     /// Returns a forwarder if the task uses the `journald` or `syslog` log driver, and `None` otherwise. Fails if a
     /// driver option is invalid.
     pub fn new(launch: &TaskLaunch, container_id: &str) -> Result<Option<Self>, RuntimeError> {
-        let invalid = |reason| RuntimeError::Invalid { field: "log driver", reason };
-        let Some(driver) = &launch.options.log_driver else { return Ok(None) };
+        let invalid = |reason| RuntimeError::Invalid {
+            field: "log driver",
+            reason,
+        };
+        let Some(driver) = &launch.options.log_driver else {
+            return Ok(None);
+        };
         let known: &[&str] = match driver.name.as_str() {
             "journald" => &["tag"],
             "syslog" => &["tag", "syslog-address", "syslog-facility"],
             _ => return Ok(None),
         };
         if let Some(name) = driver.options.keys().find(|name| !known.contains(&name.as_str())) {
-            return Err(invalid(format!("option {name:?} is not supported; use {}", known.join(", "))));
+            return Err(invalid(format!(
+                "option {name:?} is not supported; use {}",
+                known.join(", ")
+            )));
         }
         let option = |name: &str, default| driver.options.get(name).map_or(default, String::as_str);
-        let (id, name, image) = (container_id.get(..12).unwrap_or(container_id), &launch.name, &launch.image);
-        let values =
-            [("{{.ID}}", id), ("{{.FullID}}", container_id), ("{{.Name}}", name), ("{{.ImageName}}", image)];
-        let tag =
-            values.iter().fold(option("tag", id).to_owned(), |tag, (field, value)| tag.replace(field, value));
+        let (id, name, image) = (
+            container_id.get(..12).unwrap_or(container_id),
+            &launch.name,
+            &launch.image,
+        );
+        let values = [
+            ("{{.ID}}", id),
+            ("{{.FullID}}", container_id),
+            ("{{.Name}}", name),
+            ("{{.ImageName}}", image),
+        ];
+        let tag = values
+            .iter()
+            .fold(option("tag", id).to_owned(), |tag, (field, value)| {
+                tag.replace(field, value)
+            });
         if tag.contains("{{") || tag.contains('\n') {
             return Err(invalid(format!(
                 "tag {tag:?} must be a single line and may contain only these placeholders: {}",
@@ -75,12 +94,20 @@ impl Forwarder {
                 "CONTAINER_ID={id}\nCONTAINER_ID_FULL={container_id}\nCONTAINER_NAME={name}\nCONTAINER_TAG={tag}\n\
                  SYSLOG_IDENTIFIER={tag}\nIMAGE_NAME={image}\n"
             );
-            (Format::Journal { fields }, "unixgram:///run/systemd/journal/socket")
+            (
+                Format::Journal { fields },
+                "unixgram:///run/systemd/journal/socket",
+            )
         } else {
             let name = option("syslog-facility", "daemon");
-            let facility = FACILITIES.iter().position(|known| *known == name && !name.is_empty());
+            let facility = FACILITIES
+                .iter()
+                .position(|known| *known == name && !name.is_empty());
             let facility = facility.ok_or_else(|| invalid(format!("unknown syslog facility {name:?}")))?;
-            (Format::Syslog { facility, tag }, option("syslog-address", "unixgram:///dev/log"))
+            (
+                Format::Syslog { facility, tag },
+                option("syslog-address", "unixgram:///dev/log"),
+            )
         };
         let Some((scheme @ ("unix" | "unixgram" | "udp" | "tcp"), address)) = url.split_once("://") else {
             return Err(invalid(format!(
@@ -104,9 +131,9 @@ impl Forwarder {
         let address = self.address.as_str();
         let socket: OwnedFd = match self.scheme.as_str() {
             "unix" => UnixStream::connect(address)?.into(),
-            "unixgram" => {
-                UnixDatagram::unbound().and_then(|socket| socket.connect(address).map(|()| socket))?.into()
-            }
+            "unixgram" => UnixDatagram::unbound()
+                .and_then(|socket| socket.connect(address).map(|()| socket))?
+                .into(),
             "tcp" => TcpStream::connect_timeout(&resolve(address)?, TIMEOUT)?.into(),
             _ => {
                 let server = resolve(address)?;
@@ -123,23 +150,42 @@ impl Forwarder {
         if self.failed_at.is_some_and(|time| time.elapsed() < TIMEOUT) {
             return;
         }
-        let severity = if record.stream == OutputStream::Stderr { 3 } else { 6 };
+        let severity = if record.stream == OutputStream::Stderr {
+            3
+        } else {
+            6
+        };
         let head = match &self.format {
             Format::Journal { fields } => {
-                let partial =
-                    if record.text.ends_with(b"\n") { "" } else { "CONTAINER_PARTIAL_MESSAGE=true\n" };
+                let partial = if record.text.ends_with(b"\n") {
+                    ""
+                } else {
+                    "CONTAINER_PARTIAL_MESSAGE=true\n"
+                };
                 format!("{fields}{partial}PRIORITY={severity}\nMESSAGE=")
             }
             Format::Syslog { facility, tag } => {
                 let time = jiff::Zoned::now().strftime("%b %e %H:%M:%S");
-                format!("<{}>{time} {tag}[{}]: ", facility * 8 + severity, std::process::id())
+                format!(
+                    "<{}>{time} {tag}[{}]: ",
+                    facility * 8 + severity,
+                    std::process::id()
+                )
             }
         };
         // Journal fields are separated by newlines. A record has a newline only at its end, so a task cannot inject
         // extra fields.
-        let message =
-            [head.as_bytes(), record.text.strip_suffix(b"\n").unwrap_or(&record.text), b"\n"].concat();
-        if self.connect().and_then(|socket| socket.write_all(&message)).is_err() {
+        let message = [
+            head.as_bytes(),
+            record.text.strip_suffix(b"\n").unwrap_or(&record.text),
+            b"\n",
+        ]
+        .concat();
+        if self
+            .connect()
+            .and_then(|socket| socket.write_all(&message))
+            .is_err()
+        {
             (self.socket, self.failed_at) = (None, Some(Instant::now()));
         }
     }

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{mpsc, watch};
@@ -29,7 +30,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn read(dir: PathBuf, query: LogQuery, ended: impl Future<Output = ()> + Send + 'static) -> LogStream {
     let (to, records) = mpsc::channel(READ_AHEAD);
     tokio::spawn(async move {
-        let reader = Reader { dir, query, to: to.clone() };
+        let reader = Reader {
+            dir,
+            query,
+            to: to.clone(),
+        };
         tokio::select! {
             () = to.closed() => {}
             read = reader.run(ended) => {
@@ -48,7 +53,7 @@ pub fn read(dir: PathBuf, query: LogQuery, ended: impl Future<Output = ()> + Sen
 /// idle followers cost no CPU time. The poller ends when the last of the returned values is dropped.
 fn watch_file(path: PathBuf) -> Arc<watch::Sender<()>> {
     static POLLERS: Mutex<BTreeMap<PathBuf, Weak<watch::Sender<()>>>> = Mutex::new(BTreeMap::new());
-    let mut pollers = POLLERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pollers = POLLERS.lock();
     if let Some(changes) = pollers.get(&path).and_then(Weak::upgrade) {
         return changes;
     }
@@ -60,7 +65,10 @@ fn watch_file(path: PathBuf) -> Arc<watch::Sender<()>> {
         let mut previous = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let state = tokio::fs::metadata(&path).await.ok().map(|it| (it.ino(), it.len(), it.mtime_nsec()));
+            let state = tokio::fs::metadata(&path)
+                .await
+                .ok()
+                .map(|it| (it.ino(), it.len(), it.mtime_nsec()));
             let Some(changes) = weak.upgrade() else { return };
             if previous.replace(state) != Some(state) {
                 changes.send_replace(());
@@ -84,7 +92,11 @@ impl Reader {
         let older = Part::open(&self.dir.join("log.1")).await?;
         let older = older.filter(|older| newest.as_ref().is_none_or(|newest| newest.inode != older.inode));
         let newest = self.read_present([older, newest]).await?;
-        if self.query.follow { self.follow(newest, ended).await } else { Ok(()) }
+        if self.query.follow {
+            self.follow(newest, ended).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends the existing log records that match the query to the consumer. Returns the newest log file, so that the
@@ -159,7 +171,10 @@ impl Reader {
     }
 
     async fn send(&self, record: LogRecord) -> io::Result<()> {
-        self.to.send(Ok(record)).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.to
+            .send(Ok(record))
+            .await
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -187,7 +202,11 @@ impl Part {
             other => other?,
         };
         let inode = file.metadata().await?.ino();
-        Ok(Some(Self { inode, file: BufReader::new(file), line: Vec::new() }))
+        Ok(Some(Self {
+            inode,
+            file: BufReader::new(file),
+            line: Vec::new(),
+        }))
     }
 
     /// Returns the next record, or `None` at the current end of the file. Skips malformed lines.
@@ -210,7 +229,7 @@ impl Part {
 mod tests {
     use bytes::Bytes;
     use futures_util::StreamExt;
-    use mesh_core::time::Timestamp;
+    use mesh_model::time::Timestamp;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -222,13 +241,21 @@ mod tests {
     }
 
     fn write(log: &mut LogWriter, number: u64) {
-        let stream = if number.is_multiple_of(2) { OutputStream::Stderr } else { OutputStream::Stdout };
-        log.append(stream, format!("{number}\n").as_bytes(), Timestamp(number)).expect("append");
+        let stream = if number.is_multiple_of(2) {
+            OutputStream::Stderr
+        } else {
+            OutputStream::Stdout
+        };
+        log.append(stream, format!("{number}\n").as_bytes(), Timestamp(number))
+            .expect("append");
     }
 
     async fn all(dir: &Path, query: LogQuery) -> Vec<u64> {
         let records = read(dir.to_owned(), query, async {});
-        records.map(|record| record.expect("record").time.0).collect().await
+        records
+            .map(|record| record.expect("record").time.0)
+            .collect()
+            .await
     }
 
     #[tokio::test]
@@ -242,8 +269,22 @@ mod tests {
         for (query, expected) in [
             (any, vec![1, 2, 3, 4, 5]),
             (LogQuery { stderr: false, ..any }, vec![1, 3, 5]),
-            (LogQuery { since: Timestamp(2), until: Some(Timestamp(4)), ..any }, vec![2, 3, 4]),
-            (LogQuery { tail: Some(2), stdout: false, ..any }, vec![2, 4]),
+            (
+                LogQuery {
+                    since: Timestamp(2),
+                    until: Some(Timestamp(4)),
+                    ..any
+                },
+                vec![2, 3, 4],
+            ),
+            (
+                LogQuery {
+                    tail: Some(2),
+                    stdout: false,
+                    ..any
+                },
+                vec![2, 4],
+            ),
             (LogQuery { tail: Some(0), ..any }, vec![]),
         ] {
             assert_eq!(all(dir.path(), query).await, expected, "{query:?}");
@@ -256,18 +297,29 @@ mod tests {
         let mut log = writer(dir.path());
         write(&mut log, 1);
         let (end, ended) = oneshot::channel::<()>();
-        let query = LogQuery { follow: true, tail: Some(1), ..LogQuery::default() };
+        let query = LogQuery {
+            follow: true,
+            tail: Some(1),
+            ..LogQuery::default()
+        };
         let mut records = read(dir.path().to_owned(), query, async { drop(ended.await) });
         for number in 1..=20 {
-            assert_eq!(records.next().await.expect("followed").expect("record").time.0, number);
+            assert_eq!(
+                records.next().await.expect("followed").expect("record").time.0,
+                number
+            );
             // On every fourth iteration, write the next four lines at once. The log rotates after every three lines, so
             // the reader sometimes has to follow two rotations in a row.
             (number % 4 == 1).then(|| (number + 1..=number + 4).for_each(|number| write(&mut log, number)));
         }
-        log.append(OutputStream::Stdout, b"last words", Timestamp(30)).expect("append");
+        log.append(OutputStream::Stdout, b"last words", Timestamp(30))
+            .expect("append");
         log.finish(Timestamp(30)).expect("finish");
         drop(end);
         let rest: Vec<_> = records.map(|record| record.expect("record").text).collect().await;
-        assert_eq!(rest, [Bytes::from_static(b"21\n"), Bytes::from_static(b"last words")]);
+        assert_eq!(
+            rest,
+            [Bytes::from_static(b"21\n"), Bytes::from_static(b"last words")]
+        );
     }
 }

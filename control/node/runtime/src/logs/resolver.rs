@@ -16,15 +16,22 @@ const OUTPUT_MAX: u64 = 256;
 
 /// Returns the first socket address of `address`, which has the form `HOST[:PORT]`. Fails if the lookup fails.
 pub fn resolve(address: &str) -> io::Result<SocketAddr> {
-    if let Ok(literal) =
-        address.parse().or_else(|_| address.parse().map(|ip: IpAddr| (ip, DEFAULT_PORT).into()))
+    if let Ok(literal) = address
+        .parse()
+        .or_else(|_| address.parse().map(|ip: IpAddr| (ip, DEFAULT_PORT).into()))
     {
         return Ok(literal);
     }
     let mut command = Command::new("/proc/self/exe");
-    command.args(["shim", "resolve", address]).stdin(Stdio::null()).stderr(Stdio::null());
+    command
+        .args(["shim", "resolve", address])
+        .stdin(Stdio::null())
+        .stderr(Stdio::null());
     let mut child = command.stdout(Stdio::piped()).spawn()?;
-    let output = child.stdout.take().map(|pipe| io::read_to_string(pipe.take(OUTPUT_MAX)));
+    let output = child
+        .stdout
+        .take()
+        .map(|pipe| io::read_to_string(pipe.take(OUTPUT_MAX)));
     child.wait()?;
     let output = output.transpose()?.unwrap_or_default();
     output
@@ -34,7 +41,10 @@ pub fn resolve(address: &str) -> io::Result<SocketAddr> {
 
 /// Runs the child process, which prints a socket address or an error message.
 pub fn main(address: &str) -> ExitCode {
-    print!("{}", look_up(address).map_or_else(|error| error.to_string(), |found| found.to_string()));
+    print!(
+        "{}",
+        look_up(address).map_or_else(|error| error.to_string(), |found| found.to_string())
+    );
     ExitCode::SUCCESS
 }
 
@@ -44,6 +54,8 @@ fn look_up(address: &str) -> io::Result<SocketAddr> {
     setuid(Uid::from_raw(USER))?;
     prctl::set_no_new_privs()?;
     prctl::set_dumpable(false)?;
-    let found = address.to_socket_addrs().or_else(|_| (address, DEFAULT_PORT).to_socket_addrs());
+    let found = address
+        .to_socket_addrs()
+        .or_else(|_| (address, DEFAULT_PORT).to_socket_addrs());
     found?.next().ok_or(io::ErrorKind::NotFound.into())
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 
 use super::{Forwarder, LogRecord, OutputStream, RECORD_MAX};
 
@@ -81,7 +81,11 @@ impl LogWriter {
 
     fn record(&mut self, stream: OutputStream, text: Vec<u8>, time: Timestamp, lines: &mut Vec<u8>) {
         self.last = time.max(Timestamp(self.last.0.saturating_add(1)));
-        let record = LogRecord { time: self.last, stream, text: Bytes::from(text) };
+        let record = LogRecord {
+            time: self.last,
+            stream,
+            text: Bytes::from(text),
+        };
         record.encode(lines);
         if let Some(forwarder) = &mut self.forwarder {
             forwarder.send(&record);
@@ -105,7 +109,13 @@ impl LogWriter {
         }
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(OpenOptions::new().create(true).append(true).mode(0o600).open(&self.path)?),
+            none => none.insert(
+                OpenOptions::new()
+                    .create(true)
+                    .append(true)
+                    .mode(0o600)
+                    .open(&self.path)?,
+            ),
         };
         self.written = self.written.saturating_add(length);
         file.write_all(lines)
@@ -118,7 +128,9 @@ mod tests {
 
     fn lines(path: &std::path::Path) -> Vec<String> {
         let text = fs::read_to_string(path).expect("log");
-        text.lines().map(|line| line.split_once(' ').expect("fields").1.to_owned()).collect()
+        text.lines()
+            .map(|line| line.split_once(' ').expect("fields").1.to_owned())
+            .collect()
     }
 
     #[test]
@@ -128,7 +140,8 @@ mod tests {
         // Each line takes 44 bytes in the log, so a limit of 90 bytes allows two lines per file.
         let mut log = LogWriter::new(path.clone(), older.clone(), 90);
         for line in ["one\n", "two\n", "red\n", "tan\n", "six\n"] {
-            log.append(OutputStream::Stdout, line.as_bytes(), Timestamp(1)).expect("append");
+            log.append(OutputStream::Stdout, line.as_bytes(), Timestamp(1))
+                .expect("append");
         }
         assert_eq!(lines(&older), ["stdout F red", "stdout F tan"]);
         assert_eq!(lines(&path), ["stdout F six"]);
@@ -146,7 +159,8 @@ mod tests {
             (OutputStream::Stdout, " line\n\n"),
             (OutputStream::Stdout, oversized.as_str()),
         ] {
-            log.append(stream, bytes.as_bytes(), Timestamp(1)).expect("append");
+            log.append(stream, bytes.as_bytes(), Timestamp(1))
+                .expect("append");
         }
         log.finish(Timestamp(2)).expect("finish");
         let beginning = format!("stdout P {}", "x".repeat(RECORD_MAX));
@@ -166,9 +180,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("later/log");
         let mut log = LogWriter::new(path.clone(), dir.path().join("later/log.1"), 1 << 20);
-        log.append(OutputStream::Stdout, b"lost\n", Timestamp(1)).expect_err("no directory");
+        log.append(OutputStream::Stdout, b"lost\n", Timestamp(1))
+            .expect_err("no directory");
         fs::create_dir(dir.path().join("later")).expect("directory");
-        log.append(OutputStream::Stdout, b"kept\n", Timestamp(1)).expect("append");
+        log.append(OutputStream::Stdout, b"kept\n", Timestamp(1))
+            .expect("append");
         assert_eq!(lines(&path), ["stdout F kept"]);
     }
 }

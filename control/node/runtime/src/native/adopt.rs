@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 
 use super::exit_watcher::end_without_shim;
 use super::mounts::renew_api_socket;
@@ -49,14 +49,19 @@ fn recover_task(
     provisioner: &Provisioner,
     task: TaskId,
 ) -> Result<Option<(TaskRecord, Recovered)>, RuntimeError> {
-    let Some(record) = provisioner.task_dir(task).record()? else { return Ok(None) };
+    let Some(mut record) = provisioner.task_dir(task).record()? else {
+        return Ok(None);
+    };
+    record.launch.complete(&mut record.prepared.local_data);
     let recovered = last_state(provisioner, task)?;
     let path = &record.prepared.netns;
     if !netns::is_mounted(path) {
         // The bind mount of the task's network namespace disappeared together with the previous daemon's mount
         // namespace. Recreate the bind mount from the task's PID. If the task's process has exited, the task cannot be
         // recovered.
-        let RunState::Running { pid } = recovered.state else { return Ok(None) };
+        let RunState::Running { pid } = recovered.state else {
+            return Ok(None);
+        };
         netns::mount_of_process(pid, path)?;
     }
     if matches!(recovered.state, RunState::Running { .. })
@@ -69,20 +74,29 @@ fn recover_task(
 
 fn last_state(provisioner: &Provisioner, task: TaskId) -> Result<Recovered, RuntimeError> {
     let dir = provisioner.task_dir(task);
-    let ended = |code| Recovered { state: RunState::Exited { code }, shim: None };
+    let ended = |code| Recovered {
+        state: RunState::Exited { code },
+        shim: None,
+    };
     let Some(process) = dir.shim()? else {
-        return Ok(Recovered { state: RunState::Prepared, shim: None });
+        return Ok(Recovered {
+            state: RunState::Prepared,
+            shim: None,
+        });
     };
     // Check whether the shim (the task's supervisor process) is alive before reading the task's exit status. The shim
     // writes the status before it exits, so the status is found even if the shim exits between these two steps.
-    let shim = process.open().map_err(RuntimeError::io("open a pidfd for the shim of task", dir.path()))?;
+    let shim = process
+        .open()
+        .map_err(RuntimeError::io("open a pidfd for the shim of task", dir.path()))?;
     if let Some(Exit { code }) = dir.exit()? {
         return Ok(ended(code));
     }
     match (shim, dir.init()?) {
-        (Some(_), Some(init)) => {
-            Ok(Recovered { state: RunState::Running { pid: init.pid }, shim: Some(process) })
-        }
+        (Some(_), Some(init)) => Ok(Recovered {
+            state: RunState::Running { pid: init.pid },
+            shim: Some(process),
+        }),
         // Treat the task as ended. Either its shim (supervisor process) was killed, or the shim had not finished
         // starting the task when the previous daemon exited.
         _ => end_without_shim(provisioner, task).map(ended),

@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use mesh_core::spec::ContainerOptions;
+use mesh_model::spec::ContainerOptions;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::task_dir::TaskDir;
@@ -39,7 +39,10 @@ impl Request {
         Ok(if bytes[0] == 0 {
             Self::Attach
         } else {
-            Self::Resize(TerminalSize { rows: number(1), columns: number(3) })
+            Self::Resize(TerminalSize {
+                rows: number(1),
+                columns: number(3),
+            })
         })
     }
 
@@ -56,7 +59,12 @@ impl Request {
 /// Encodes task output as one frame for an attached client. `output` must not exceed 65,535 bytes.
 pub fn frame(stream: OutputStream, output: &[u8]) -> Vec<u8> {
     let length = u16::try_from(output.len()).unwrap_or(u16::MAX);
-    [&[stream as u8][..], &length.to_be_bytes(), &output[..length.into()]].concat()
+    [
+        &[stream as u8][..],
+        &length.to_be_bytes(),
+        &output[..length.into()],
+    ]
+    .concat()
 }
 
 /// Creates the Unix socket on which a task's shim (its supervisor process) accepts clients. The daemon creates the
@@ -86,15 +94,22 @@ pub fn connect(dir: TaskDir, options: &ContainerOptions) -> io::Result<Attachmen
     let output = stream::try_unfold(reader, async |mut reader| {
         // Treat a read error as the end of the output. The shim (the task's supervisor process) resets the connection
         // if it exits with unread input.
-        let Ok(kind) = reader.read_u8().await else { return Ok(None) };
+        let Ok(kind) = reader.read_u8().await else {
+            return Ok(None);
+        };
         let mut output = vec![0; reader.read_u16().await?.into()];
         reader.read_exact(&mut output).await?;
-        let stream =
-            if kind == OutputStream::Stderr as u8 { OutputStream::Stderr } else { OutputStream::Stdout };
+        let stream = if kind == OutputStream::Stderr as u8 {
+            OutputStream::Stderr
+        } else {
+            OutputStream::Stdout
+        };
         Ok(Some(((stream, output.into()), reader)))
     });
     Ok(Attachment {
-        input: options.open_stdin.then(|| Box::pin(writer) as Pin<Box<dyn AsyncWrite + Send>>),
+        input: options
+            .open_stdin
+            .then(|| Box::pin(writer) as Pin<Box<dyn AsyncWrite + Send>>),
         output: output.boxed(),
         resize: options
             .tty

@@ -13,7 +13,7 @@ mod seccomp;
 
 use std::path::Path;
 
-use mesh_core::spec::{Propagation, Resources};
+use mesh_model::spec::{Propagation, Resources};
 use oci_spec::runtime::{
     Linux, LinuxCpuBuilder, LinuxDeviceCgroup, LinuxMemoryBuilder, LinuxNamespaceBuilder, LinuxNamespaceType,
     LinuxPidsBuilder, LinuxResources, Mount, Process, RootBuilder, Spec, get_default_maskedpaths,
@@ -45,11 +45,17 @@ pub fn config(
     linux
         .set_sysctl(Some(crate::netns::sysctls(&record.launch)))
         .set_cgroups_path(Some(record.oci.cgroups_path.clone()))
-        .set_resources(Some(resources(&record.launch.resources, record.oci.can_limit_swap, devices.rules)?))
+        .set_resources(Some(resources(
+            &record.launch.resources,
+            record.oci.can_limit_swap,
+            devices.rules,
+        )?))
         .set_devices(Some(devices.nodes))
         .set_seccomp(seccomp::filter(options)?)
         .set_rootfs_propagation(root_propagation(record).map(str::to_owned))
-        .set_masked_paths(Some([get_default_maskedpaths(), MASKED_PATHS.map(str::to_owned).into()].concat()));
+        .set_masked_paths(Some(
+            [get_default_maskedpaths(), MASKED_PATHS.map(str::to_owned).into()].concat(),
+        ));
     if options.privileged {
         linux.set_masked_paths(None).set_readonly_paths(None);
     }
@@ -63,8 +69,9 @@ pub fn config(
             _ => true,
         });
         if let Some(target) = record.launch.debug_target()
-            && let Some(pids) =
-                namespaces.iter_mut().find(|namespace| namespace.typ() == LinuxNamespaceType::Pid)
+            && let Some(pids) = namespaces
+                .iter_mut()
+                .find(|namespace| namespace.typ() == LinuxNamespaceType::Pid)
         {
             pids.set_path(Some(format!("/proc/{}/ns/pid", target.pid).into()));
         }
@@ -76,9 +83,13 @@ pub fn config(
     // redirect one of the task's mounts to `/dev` (CVE-2025-31133). The real `/dev` is then mounted on top of the
     // redirected mount and hides it.
     let defaults = default_mounts(record, &mounts);
-    let (last, first): (Vec<_>, _) =
-        mounts.into_iter().partition(|mount| is_system_path(mount.destination()));
-    let root = RootBuilder::default().path(record.root()).readonly(record.launch.read_only).build()?;
+    let (last, first): (Vec<_>, _) = mounts
+        .into_iter()
+        .partition(|mount| is_system_path(mount.destination()));
+    let root = RootBuilder::default()
+        .path(record.root())
+        .readonly(record.launch.read_only)
+        .build()?;
     let mut spec = Spec::default();
     spec.set_root(Some(root))
         .set_hostname(Some(record.hostname().to_owned()))
@@ -102,7 +113,12 @@ pub fn mount(kind: &str, source: &Path, target: &Path, options: &[&str]) -> Moun
 /// Returns a recursive bind mount. `read_only` also applies to the mounts below `source`.
 pub fn bind(source: &Path, target: &Path, read_only: bool, propagation: Propagation) -> Mount {
     let access: &[&str] = if read_only { &["ro", "rro"] } else { &[] };
-    mount("bind", source, target, &[&["rbind", propagation.as_str()], access].concat())
+    mount(
+        "bind",
+        source,
+        target,
+        &[&["rbind", propagation.as_str()], access].concat(),
+    )
 }
 
 /// Returns the default mounts for `/proc`, `/dev` and `/sys`, except those that one of the task's mounts (`own`)
@@ -120,7 +136,10 @@ fn default_mounts(record: &TaskRecord, own: &[Mount]) -> Vec<Mount> {
         if mount.destination() == Path::new("/proc") {
             flags = ["nosuid", "noexec", "nodev"].map(str::to_owned).into();
         }
-        if let Some(bytes) = options.shm_size_bytes.filter(|_| mount.destination() == Path::new("/dev/shm")) {
+        if let Some(bytes) = options
+            .shm_size_bytes
+            .filter(|_| mount.destination() == Path::new("/dev/shm"))
+        {
             flags.retain(|flag| !flag.starts_with("size="));
             flags.push(format!("size={bytes}"));
         }
@@ -134,7 +153,10 @@ fn default_mounts(record: &TaskRecord, own: &[Mount]) -> Vec<Mount> {
 /// mounts. Returns `None` if the task has no such mounts.
 fn root_propagation(record: &TaskRecord) -> Option<&'static str> {
     let has = |types: [Propagation; 2]| {
-        let mut binds = record.mounts.iter().filter(|mount| matches!(mount.source, TaskSource::Path(_)));
+        let mut binds = record
+            .mounts
+            .iter()
+            .filter(|mount| matches!(mount.source, TaskSource::Path(_)));
         binds.any(|mount| types.contains(&mount.propagation))
     };
     if has([Propagation::Shared, Propagation::RShared]) {
@@ -153,8 +175,12 @@ fn resources(
     let mut resources = LinuxResources::default();
     resources.set_devices(Some(devices));
     if let Some(quota) = cpu_quota_us(wanted) {
-        resources
-            .set_cpu(Some(LinuxCpuBuilder::default().quota(signed(quota)).period(CPU_PERIOD_US).build()?));
+        resources.set_cpu(Some(
+            LinuxCpuBuilder::default()
+                .quota(signed(quota))
+                .period(CPU_PERIOD_US)
+                .build()?,
+        ));
     }
     if wanted.limits.memory_bytes > 0 {
         let limit = signed(wanted.limits.memory_bytes);

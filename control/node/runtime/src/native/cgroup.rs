@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mesh_archive::tree::unescape_mount_point;
-use mesh_core::spec::Resources;
+use mesh_model::spec::Resources;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::{Deserialize, Serialize};
 
@@ -37,14 +37,15 @@ pub fn cpu_quota_us(resources: &Resources) -> Option<u64> {
 
 /// The mount points of this host's cgroup hierarchies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Hierarchies {
+pub struct Hierarchies {
     unified: PathBuf,
     /// Mount points of the cgroup v1 hierarchies, each with its mount options, which name its controllers.
     legacy: Vec<(PathBuf, String)>,
 }
 
 impl Hierarchies {
-    fn read() -> Result<Self, RuntimeError> {
+    /// Finds the hierarchies. Fails if no cgroup v2 hierarchy is mounted.
+    pub fn read() -> Result<Self, RuntimeError> {
         let path = "/proc/self/mountinfo";
         Self::parse(&fs::read_to_string(path).map_err(RuntimeError::io("read", path))?)
     }
@@ -54,8 +55,12 @@ impl Hierarchies {
         let mut unified = None;
         let mut legacy: Vec<(PathBuf, String)> = Vec::new();
         for line in mountinfo.lines() {
-            let Some((before, after)) = line.split_once(" - ") else { continue };
-            let Some(point) = before.split(' ').nth(4).map(unescape_mount_point) else { continue };
+            let Some((before, after)) = line.split_once(" - ") else {
+                continue;
+            };
+            let Some(point) = before.split(' ').nth(4).map(unescape_mount_point) else {
+                continue;
+            };
             let mut after = after.split(' ');
             match (after.next(), after.nth(1)) {
                 (Some("cgroup2"), _) => unified = unified.or(Some(point)),
@@ -65,22 +70,37 @@ impl Hierarchies {
                 _ => {}
             }
         }
-        let unified = unified.ok_or(RuntimeError::NoCgroup { missing: "the cgroup2 hierarchy" })?;
+        let unified = unified.ok_or(RuntimeError::NoCgroup {
+            missing: "the cgroup2 hierarchy",
+        })?;
         Ok(Self { unified, legacy })
     }
 
     /// Returns the mount point of the cgroup v1 hierarchy that has this controller.
     fn legacy_mount(&self, controller: &str) -> Option<&PathBuf> {
         let mut mounts = self.legacy.iter();
-        mounts.find(|(_, options)| options.split(',').any(|name| name == controller)).map(|(mount, _)| mount)
+        mounts
+            .find(|(_, options)| options.split(',').any(|name| name == controller))
+            .map(|(mount, _)| mount)
+    }
+
+    /// Returns the cgroups of a process. Fails if the process has exited.
+    pub fn of_process(&self, pid: u32) -> Result<TaskCgroup, RuntimeError> {
+        let path = format!("/proc/{pid}/cgroup");
+        Ok(self.groups(&fs::read_to_string(&path).map_err(RuntimeError::io("read", path))?))
     }
 
     /// Returns the cgroups of a process, given the text of its `/proc/PID/cgroup` (cgroups(7)).
     fn groups(&self, text: &str) -> TaskCgroup {
-        let mut found = TaskCgroup { unified: self.unified.clone(), legacy: Vec::new() };
+        let mut found = TaskCgroup {
+            unified: self.unified.clone(),
+            legacy: Vec::new(),
+        };
         for line in text.lines() {
             let mut fields = line.splitn(3, ':').skip(1);
-            let (Some(names), Some(path)) = (fields.next(), fields.next()) else { continue };
+            let (Some(names), Some(path)) = (fields.next(), fields.next()) else {
+                continue;
+            };
             let path = path.trim_start_matches('/');
             if names.is_empty() {
                 found.unified = self.unified.join(path);
@@ -105,7 +125,10 @@ pub fn missing_controllers() -> Result<Vec<&'static str>, RuntimeError> {
     let unified = fs::read_to_string(hierarchies.unified.join("cgroup.controllers")).unwrap_or_default();
     let is_offered =
         |name| unified.split_whitespace().any(|it| it == name) || hierarchies.legacy_mount(name).is_some();
-    Ok(["cpu", "memory", "pids"].into_iter().filter(|name| !is_offered(*name)).collect())
+    Ok(["cpu", "memory", "pids"]
+        .into_iter()
+        .filter(|name| !is_offered(*name))
+        .collect())
 }
 
 /// The cgroups of one node's tasks.
@@ -120,20 +143,36 @@ impl Cgroups {
     ///
     /// Fails if `prefix` is not a plain relative path, or if no cgroup v2 hierarchy is mounted.
     pub fn find(prefix: &str) -> Result<Self, RuntimeError> {
-        let plain = prefix.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
+        let plain = prefix
+            .split('/')
+            .all(|part| !part.is_empty() && part != "." && part != "..");
         if !plain {
             let reason =
                 format!("{prefix:?} must be a relative path without empty, \".\" or \"..\" components");
-            return Err(RuntimeError::Invalid { field: "cgroup prefix", reason });
+            return Err(RuntimeError::Invalid {
+                field: "cgroup prefix",
+                reason,
+            });
         }
-        Ok(Self { hierarchies: Hierarchies::read()?, prefix: PathBuf::from(prefix) })
+        Ok(Self {
+            hierarchies: Hierarchies::read()?,
+            prefix: PathBuf::from(prefix),
+        })
     }
 
     /// Returns the paths of the task's cgroup in all cgroup hierarchies. The directories may not exist yet.
     pub fn task(&self, name: &str) -> TaskCgroup {
         let below = |mount: &Path| mount.join(&self.prefix).join(name);
-        let legacy = self.hierarchies.legacy.iter().map(|(mount, _)| below(mount)).collect();
-        TaskCgroup { unified: below(&self.hierarchies.unified), legacy }
+        let legacy = self
+            .hierarchies
+            .legacy
+            .iter()
+            .map(|(mount, _)| below(mount))
+            .collect();
+        TaskCgroup {
+            unified: below(&self.hierarchies.unified),
+            legacy,
+        }
     }
 
     /// Returns the `cgroupsPath` of the task's OCI configuration.
@@ -149,23 +188,36 @@ impl Cgroups {
         let task = self.task(name);
         task.groups().try_for_each(|group| create(group))?;
         self.enable_controllers();
-        let legacy =
-            |controller| Some(self.hierarchies.legacy_mount(controller)?.join(&self.prefix).join(name));
+        let legacy = |controller| {
+            Some(
+                self.hierarchies
+                    .legacy_mount(controller)?
+                    .join(&self.prefix)
+                    .join(name),
+            )
+        };
         match (cpu_quota_us(resources), legacy("cpu")) {
             (Some(quota), Some(group)) => write(&group.join("cpu.cfs_quota_us"), &quota.to_string())?,
             (Some(quota), None) => write(&task.unified.join("cpu.max"), &quota.to_string())?,
             (None, _) => {}
         }
         self.limit_all_pids();
-        let shim = TaskCgroup { legacy: ["cpu", "pids"].into_iter().filter_map(legacy).collect(), ..task }
-            .child("shim");
+        let shim = TaskCgroup {
+            legacy: ["cpu", "pids"].into_iter().filter_map(legacy).collect(),
+            ..task
+        }
+        .child("shim");
         shim.groups().try_for_each(|group| create(group))?;
         Ok(shim)
     }
 
     fn enable_controllers(&self) {
         for parent in self.prefix.ancestors().collect::<Vec<_>>().into_iter().rev() {
-            let control = self.hierarchies.unified.join(parent).join("cgroup.subtree_control");
+            let control = self
+                .hierarchies
+                .unified
+                .join(parent)
+                .join("cgroup.subtree_control");
             for controller in ["+cpu", "+memory", "+pids"] {
                 // Enable the controller for the child cgroups. Ignore errors, because the write fails if the controller
                 // belongs to a cgroup v1 hierarchy.
@@ -190,10 +242,16 @@ impl Cgroups {
     /// Limits all tasks together to seven eighths of the kernel's process limit. This reserves PIDs for meshd and the
     /// rest of the node, even if tasks have no limit of their own.
     fn limit_all_pids(&self) {
-        let mount = self.hierarchies.legacy_mount("pids").unwrap_or(&self.hierarchies.unified);
+        let mount = self
+            .hierarchies
+            .legacy_mount("pids")
+            .unwrap_or(&self.hierarchies.unified);
         if let Some(most) = kernel_pids_limit() {
             // Ignore errors, because `pids.max` does not exist if the kernel lacks the pids controller.
-            let _not_there = fs::write(mount.join(&self.prefix).join("pids.max"), (most / 8 * 7).to_string());
+            let _not_there = fs::write(
+                mount.join(&self.prefix).join("pids.max"),
+                (most / 8 * 7).to_string(),
+            );
         }
     }
 
@@ -216,8 +274,11 @@ impl Cgroups {
     /// Removes the parent cgroup of all tasks, and its ancestors, if they are empty.
     pub fn prune(&self) {
         for mount in self.mounts() {
-            for parent in
-                self.prefix.join(BACKGROUND).ancestors().filter(|parent| !parent.as_os_str().is_empty())
+            for parent in self
+                .prefix
+                .join(BACKGROUND)
+                .ancestors()
+                .filter(|parent| !parent.as_os_str().is_empty())
             {
                 let _in_use = fs::remove_dir(mount.join(parent));
             }
@@ -225,7 +286,12 @@ impl Cgroups {
     }
 
     fn mounts(&self) -> BTreeSet<&PathBuf> {
-        self.hierarchies.legacy.iter().map(|(mount, _)| mount).chain([&self.hierarchies.unified]).collect()
+        self.hierarchies
+            .legacy
+            .iter()
+            .map(|(mount, _)| mount)
+            .chain([&self.hierarchies.unified])
+            .collect()
     }
 }
 
@@ -252,9 +318,7 @@ pub struct TaskCgroup {
 impl TaskCgroup {
     /// Returns the cgroups that a process is in, such as those that the Docker Engine chose for a container.
     pub fn of_process(pid: u32) -> Result<Self, RuntimeError> {
-        let read = |path: String| fs::read_to_string(&path).map_err(RuntimeError::io("read", path));
-        let hierarchies = Hierarchies::parse(&read("/proc/self/mountinfo".to_owned())?)?;
-        Ok(hierarchies.groups(&read(format!("/proc/{pid}/cgroup"))?))
+        Hierarchies::read()?.of_process(pid)
     }
 
     /// Returns the cgroup that the OCI runtime manages below this task's cgroup.
@@ -276,13 +340,20 @@ impl TaskCgroup {
     /// Returns whether a swap limit can be set on this cgroup, which requires swap accounting in the kernel.
     pub fn can_limit_swap(&self) -> bool {
         let files = ["memory.swap.max", "memory.memsw.limit_in_bytes"];
-        self.groups().any(|group| files.iter().any(|file| group.join(file).exists()))
+        self.groups()
+            .any(|group| files.iter().any(|file| group.join(file).exists()))
     }
 
     /// Moves a process into the cgroup, in each hierarchy in which the cgroup exists.
     pub fn join(&self, pid: u32) -> Result<(), RuntimeError> {
-        let groups = self.legacy.iter().filter(|group| group.exists()).chain([&self.unified]);
-        groups.into_iter().try_for_each(|group| write(&group.join("cgroup.procs"), &pid.to_string()))
+        let groups = self
+            .legacy
+            .iter()
+            .filter(|group| group.exists())
+            .chain([&self.unified]);
+        groups
+            .into_iter()
+            .try_for_each(|group| write(&group.join("cgroup.procs"), &pid.to_string()))
     }
 
     /// Returns the PIDs of the cgroup's processes, as seen in the node's PID namespace.
@@ -314,7 +385,11 @@ impl TaskCgroup {
     /// Removes the cgroup and its descendants, and returns all errors.
     pub fn remove(&self) -> Vec<RuntimeError> {
         self.groups()
-            .filter_map(|group| remove(group).map_err(RuntimeError::io("remove cgroup", group)).err())
+            .filter_map(|group| {
+                remove(group)
+                    .map_err(RuntimeError::io("remove cgroup", group))
+                    .err()
+            })
             .collect()
     }
 }
@@ -379,7 +454,10 @@ mod tests {
         let cpu = PathBuf::from("/sys/fs/cgroup/cpu,cpuacct/docker/a");
         assert_eq!((&found.unified, found.legacy.len()), (&cpu, 2), "{found:?}");
         let found = hierarchies.groups("0::/system.slice/a.scope\n");
-        assert_eq!(found.unified, PathBuf::from("/sys/fs/cgroup/unified/system.slice/a.scope"));
+        assert_eq!(
+            found.unified,
+            PathBuf::from("/sys/fs/cgroup/unified/system.slice/a.scope")
+        );
     }
 
     #[test]
@@ -388,7 +466,10 @@ mod tests {
         assert_eq!(found.unified, Path::new("/sys/fs/cgroup/unified"));
         let mount = |controller| found.legacy_mount(controller).and_then(|path| path.to_str());
         assert_eq!(mount("cpu"), Some("/sys/fs/cgroup/cpu,cpuacct"));
-        assert_eq!((mount("memory"), mount("pids")), (Some("/sys/fs/cgroup/mem ory"), None));
+        assert_eq!(
+            (mount("memory"), mount("pids")),
+            (Some("/sys/fs/cgroup/mem ory"), None)
+        );
     }
 
     #[test]
@@ -398,14 +479,22 @@ mod tests {
             resources.limits.nano_cpus = nano_cpus;
             cpu_quota_us(&resources)
         };
-        assert_eq!([0, 1, 1_500_000_000].map(quota), [None, Some(1_000), Some(150_000)]);
+        assert_eq!(
+            [0, 1, 1_500_000_000].map(quota),
+            [None, Some(1_000), Some(150_000)]
+        );
     }
 
     #[test]
     fn host_without_cgroup_v2_is_rejected() {
         let legacy_only: String = HYBRID.lines().filter(|line| !line.contains("cgroup2")).collect();
         let error = Hierarchies::parse(&legacy_only).expect_err("no cgroup2");
-        assert!(error.to_string().starts_with("the cgroup2 hierarchy is not mounted"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .starts_with("the cgroup2 hierarchy is not mounted"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 
 /// Returns the current wall-clock time.
 pub fn now() -> Timestamp {

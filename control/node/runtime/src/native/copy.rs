@@ -48,10 +48,18 @@ impl CopyShim {
         // `acquire` cannot fail, because the semaphore is never closed.
         let permit = COPY_PERMITS.acquire().await.ok();
         let mut shim = tokio::process::Command::from(spawn::command(exe, "copy", dir));
-        shim.args([verb, path]).stdin(input).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+        shim.args([verb, path])
+            .stdin(input)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .kill_on_drop(true);
         let started = shim.spawn().and_then(|mut shim| {
             let output = shim.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-            Ok(Self { _permit: permit, shim, output: BufReader::new(output) })
+            Ok(Self {
+                _permit: permit,
+                shim,
+                output: BufReader::new(output),
+            })
         });
         started.map_err(RuntimeError::io("run", exe))
     }
@@ -89,17 +97,22 @@ impl CopyShim {
 /// Runs one step of a copy, and fails if it takes longer than [`PART_TIMEOUT`]. A step can hang on the task's file
 /// system or on a slow client.
 async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(PART_TIMEOUT, step).await.unwrap_or_else(|_: tokio::time::error::Elapsed| {
-        Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("the copy made no progress for {PART_TIMEOUT:?}"),
-        ))
-    })
+    timeout(PART_TIMEOUT, step)
+        .await
+        .unwrap_or_else(|_: tokio::time::error::Elapsed| {
+            Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the copy made no progress for {PART_TIMEOUT:?}"),
+            ))
+        })
 }
 
 /// Returns the metadata of `path` inside a running task. `dir` is the task's state directory on the node.
 pub async fn stat(exe: &Path, dir: &TaskDir, path: &str) -> Result<FileInfo, RuntimeError> {
-    CopyShim::start(exe, dir, STAT, path, Stdio::null()).await?.report().await
+    CopyShim::start(exe, dir, STAT, path, Stdio::null())
+        .await?
+        .report()
+        .await
 }
 
 /// Returns the metadata and a tar archive of `path` inside a running task. `dir` is the task's state directory on the

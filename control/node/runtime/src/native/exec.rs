@@ -44,7 +44,14 @@ pub async fn start(exe: &Path, dir: &TaskDir, command: &ExecCommand) -> Result<E
     let shim = spawn::exec_command(exe, "exec", dir, command).map_err(RuntimeError::io("run", exe))?;
     let started = match command.terminal {
         Some(_) => with_terminal(shim).await,
-        None => with_pipes(shim, if command.input { Stdio::piped() } else { Stdio::null() }),
+        None => with_pipes(
+            shim,
+            if command.input {
+                Stdio::piped()
+            } else {
+                Stdio::null()
+            },
+        ),
     };
     started.map_err(RuntimeError::io("run", exe))
 }
@@ -53,10 +60,22 @@ pub async fn start(exe: &Path, dir: &TaskDir, command: &ExecCommand) -> Result<E
 pub fn with_pipes(mut shim: Command, stdin: Stdio) -> io::Result<ExecSession> {
     shim.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = shim.spawn()?;
-    let input = child.stdin.take().map(|input| Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>);
-    let out = child.stdout.take().map(|from| output_chunks(from, OutputStream::Stdout).boxed());
-    let err = child.stderr.take().map(|from| output_chunks(from, OutputStream::Stderr).boxed());
-    Ok(ExecSession { input, ..session(child, out.into_iter().chain(err)) })
+    let input = child
+        .stdin
+        .take()
+        .map(|input| Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>);
+    let out = child
+        .stdout
+        .take()
+        .map(|from| output_chunks(from, OutputStream::Stdout).boxed());
+    let err = child
+        .stderr
+        .take()
+        .map(|from| output_chunks(from, OutputStream::Stderr).boxed());
+    Ok(ExecSession {
+        input,
+        ..session(child, out.into_iter().chain(err))
+    })
 }
 
 /// Starts the helper process `shim` for a command that needs a terminal. The shim sends the master end of that terminal
@@ -65,24 +84,37 @@ async fn with_terminal(mut shim: Command) -> io::Result<ExecSession> {
     let (ours, theirs) = UnixStream::pair()?;
     let theirs = theirs.into_std()?;
     theirs.set_nonblocking(false)?;
-    shim.stdin(Stdio::null()).stdout(OwnedFd::from(theirs)).stderr(Stdio::piped());
+    shim.stdin(Stdio::null())
+        .stdout(OwnedFd::from(theirs))
+        .stderr(Stdio::piped());
     let mut child = shim.spawn()?;
     // Drop the `Command`, which still holds a copy of the child process's end of the socket pair. Otherwise, reading
     // from `ours` would not return EOF when the child exits.
     drop(shim);
     // Capture the standard error of the helper process (the shim), which writes its error messages there.
-    let errors = child.stderr.take().map(|from| output_chunks(from, OutputStream::Stderr).boxed());
-    let Some(master) = terminal::receive(&ours).await? else { return Ok(session(child, errors.into_iter())) };
+    let errors = child
+        .stderr
+        .take()
+        .map(|from| output_chunks(from, OutputStream::Stderr).boxed());
+    let Some(master) = terminal::receive(&ours).await? else {
+        return Ok(session(child, errors.into_iter()));
+    };
     // Make the terminal nonblocking so that it can be wrapped in tokio's pipe types, which accept any nonblocking
     // descriptor.
     rustix::io::ioctl_fionbio(&master, true)?;
-    let output =
-        output_chunks(pipe::Receiver::from_owned_fd_unchecked(master.try_clone()?)?, OutputStream::Stdout);
+    let output = output_chunks(
+        pipe::Receiver::from_owned_fd_unchecked(master.try_clone()?)?,
+        OutputStream::Stdout,
+    );
     // Reading from a closed terminal fails with EIO instead of returning EOF, so treat an error as the end of the
     // output.
-    let output = output.take_while(|piece| std::future::ready(piece.is_ok())).boxed();
+    let output = output
+        .take_while(|piece| std::future::ready(piece.is_ok()))
+        .boxed();
     Ok(ExecSession {
-        input: Some(Box::pin(pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?)),
+        input: Some(Box::pin(pipe::Sender::from_owned_fd_unchecked(
+            master.try_clone()?,
+        )?)),
         resize: Some(Arc::new(move |size| terminal::resize(&master, size))),
         ..session(child, errors.into_iter().chain([output]))
     })
@@ -116,8 +148,16 @@ fn session(
         Poll::Ready(is_left.then_some(Ok((stream, piece))))
     });
     let failed = |error| RuntimeError::io("wait for", "a command")(io::Error::other(error));
-    let exit = ended.map(move |status| status.map(spawn::exit_code).map_err(failed)).boxed();
-    ExecSession { input: None, output: output.boxed(), resize: None, pid, exit }
+    let exit = ended
+        .map(move |status| status.map(spawn::exit_code).map_err(failed))
+        .boxed();
+    ExecSession {
+        input: None,
+        output: output.boxed(),
+        resize: None,
+        pid,
+        exit,
+    }
 }
 
 /// Converts a reader into a stream of chunks that are tagged with `stream`.
@@ -143,9 +183,16 @@ mod tests {
         // stdin is closed.
         command.args(["-c", "exec 3<&0; cat <&3 & echo said; exit 3"]);
         let session = with_pipes(command, Stdio::piped()).expect("started");
-        let written = session.output.map(|piece| piece.expect("output").1).collect::<Vec<_>>();
-        let written =
-            tokio::time::timeout(10 * LINGER, written).await.expect("the output ends after the linger time");
-        assert_eq!((written.concat(), session.exit.await.expect("status")), (b"said\n".to_vec(), 3));
+        let written = session
+            .output
+            .map(|piece| piece.expect("output").1)
+            .collect::<Vec<_>>();
+        let written = tokio::time::timeout(10 * LINGER, written)
+            .await
+            .expect("the output ends after the linger time");
+        assert_eq!(
+            (written.concat(), session.exit.await.expect("status")),
+            (b"said\n".to_vec(), 3)
+        );
     }
 }

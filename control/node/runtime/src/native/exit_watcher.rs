@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use mesh_process::essential;
 use rustix::process::WaitOptions;
 use tokio::time::sleep;
@@ -15,7 +15,6 @@ use super::task_dir::{Exit, TaskRecord};
 use super::usage::was_out_of_memory;
 use super::{Inner, blocking};
 use crate::error::RuntimeError;
-use crate::mutex::locked;
 use crate::task_table::{EXIT_KILLED, TaskEntry};
 
 /// Delay before another attempt to read a task's exit status.
@@ -23,12 +22,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts waiting in the background for the exit of `shim`, the process that supervises the task.
 pub fn start(inner: &Arc<Inner>, entry: &Arc<TaskEntry<TaskRecord>>, shim: ProcessIdentity) {
-    let (inner, held, task) = (Arc::downgrade(inner), Arc::downgrade(entry), entry.record.launch.id);
-    locked(&entry.watcher).spawn(essential::guarded("exit watcher", async move {
-        shim.ended().await;
-        let _child_of_earlier_daemon = reap(shim.pid, WaitOptions::NOHANG);
-        on_exit(&inner, task, &held).await;
-    }));
+    let inner = Arc::downgrade(inner);
+    let held = Arc::downgrade(entry);
+    let task = entry.record.launch.id;
+    entry
+        .watcher
+        .lock()
+        .spawn(essential::guarded("exit watcher", async move {
+            shim.ended().await;
+            let _child_of_earlier_daemon = reap(shim.pid, WaitOptions::NOHANG);
+            on_exit(&inner, task, &held).await;
+        }));
 }
 
 /// Returns the exit status that the task's supervisor process (shim) recorded. If the shim died without recording one,
@@ -55,7 +59,9 @@ pub fn end_without_shim(provisioner: &Provisioner, task: TaskId) -> Result<i32, 
 /// file descriptors, retries instead of guessing.
 async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry<TaskRecord>>) {
     let (runtime, entry, code) = loop {
-        let (Some(runtime), Some(entry)) = (inner.upgrade(), entry.upgrade()) else { return };
+        let (Some(runtime), Some(entry)) = (inner.upgrade(), entry.upgrade()) else {
+            return;
+        };
         let provisioner = runtime.provisioner.clone();
         match blocking(move || exit_code(&provisioner, task)).await {
             Ok(code) => break (runtime, entry, code),
@@ -67,7 +73,9 @@ async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry<TaskR
         sleep(RETRY_DELAY).await;
     };
     let cgroup = entry.record.cgroup.clone();
-    let out_of_memory =
-        code == EXIT_KILLED && blocking(move || Ok(was_out_of_memory(&cgroup))).await.unwrap_or(false);
+    let out_of_memory = code == EXIT_KILLED
+        && blocking(move || Ok(was_out_of_memory(&cgroup)))
+            .await
+            .unwrap_or(false);
     runtime.tasks.set_exited(&entry, code, out_of_memory).await;
 }

@@ -12,8 +12,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use mesh_core::spec::HealthConfig;
 use mesh_image::{ImageError, Store};
+use mesh_model::spec::HealthConfig;
 
 use crate::error::RuntimeError;
 use crate::task::TaskLaunch;
@@ -63,7 +63,11 @@ impl ImageStore {
     /// images is created.
     pub fn open(data_dir: &Path, exe: &Path) -> Result<Self, RuntimeError> {
         let loaded = store(data_dir)?;
-        Ok(Self { layers: data_dir.join("layers"), exe: exe.to_owned(), loaded })
+        Ok(Self {
+            layers: data_dir.join("layers"),
+            exe: exe.to_owned(),
+            loaded,
+        })
     }
 
     /// Resolves a reference that includes a tag. A built-in image takes precedence over a stored image with the same
@@ -72,7 +76,11 @@ impl ImageStore {
     /// Fails if the image does not exist or its configuration is invalid.
     pub fn resolve(&self, reference: &str) -> Result<Image, RuntimeError> {
         if let Some(config) = built_in::config(reference) {
-            return Ok(Image { id: None, layers: vec![self.built_in_layer()?], config });
+            return Ok(Image {
+                id: None,
+                layers: vec![self.built_in_layer()?],
+                config,
+            });
         }
         let image = self.loaded.resolve(reference).map_err(|error| match error {
             ImageError::NoSuchImage { .. } | ImageError::Reference(_) => RuntimeError::NoSuchImage {
@@ -85,7 +93,11 @@ impl ImageStore {
             },
             other => other.into(),
         })?;
-        Ok(Image { id: Some(image.id), layers: image.layers, config: config::read(image.config) })
+        Ok(Image {
+            id: Some(image.id),
+            layers: image.layers,
+            config: config::read(image.config),
+        })
     }
 
     /// Removes incomplete image data and outdated layers of the built-in image. A layer is outdated if it was created
@@ -111,7 +123,13 @@ impl ImageStore {
     /// modification time of the daemon's binary, so an upgraded daemon creates a new layer.
     fn built_in_path(&self) -> Result<PathBuf, RuntimeError> {
         let exe = fs::metadata(&self.exe).map_err(RuntimeError::io("inspect", &self.exe))?;
-        let key = format!("{:x}-{:x}-{:x}-{:x}", exe.dev(), exe.ino(), exe.mtime(), exe.mtime_nsec());
+        let key = format!(
+            "{:x}-{:x}-{:x}-{:x}",
+            exe.dev(),
+            exe.ino(),
+            exe.mtime(),
+            exe.mtime_nsec()
+        );
         Ok(self.layers.join(format!("whoami-{key}")))
     }
 
@@ -134,11 +152,22 @@ mod tests {
 
     #[test]
     fn image_entrypoint_and_cmd_are_overridden_as_in_docker() {
-        let config = ImageConfig { entrypoint: words("/entry"), cmd: words("a b"), ..ImageConfig::default() };
-        for (command, args, line) in
-            [("", "", "/entry a b"), ("", "c", "/entry c"), ("/own", "", "/own"), ("/own x", "c", "/own x c")]
-        {
-            assert_eq!(config.command_line(&words(command), &words(args)), words(line), "{command} {args}");
+        let config = ImageConfig {
+            entrypoint: words("/entry"),
+            cmd: words("a b"),
+            ..ImageConfig::default()
+        };
+        for (command, args, line) in [
+            ("", "", "/entry a b"),
+            ("", "c", "/entry c"),
+            ("/own", "", "/own"),
+            ("/own x", "c", "/own x c"),
+        ] {
+            assert_eq!(
+                config.command_line(&words(command), &words(args)),
+                words(line),
+                "{command} {args}"
+            );
         }
     }
 
@@ -146,13 +175,25 @@ mod tests {
     fn error_for_unknown_image_suggests_loading_it() {
         let dir = tempfile::tempdir().expect("directory");
         let images = ImageStore::open(dir.path(), Path::new("/proc/self/exe")).expect("store");
-        for reference in ["mesh/whoami:latest", "mesh/whoami:3", "mesh/whoami", "nginx:1", "mesh/whoami1", ""]
-        {
+        for reference in [
+            "mesh/whoami:latest",
+            "mesh/whoami:3",
+            "mesh/whoami",
+            "nginx:1",
+            "mesh/whoami1",
+            "",
+        ] {
             let error = images.resolve(reference).expect_err(reference);
             assert_eq!(error.origin(), Origin::Spec);
             let text = error.to_string();
-            assert!(text.starts_with(&format!("No such image: {reference} (load it on any node")), "{text}");
-            assert!(text.ends_with("the built-in images are mesh/whoami:1 and mesh/whoami:2)"), "{text}");
+            assert!(
+                text.starts_with(&format!("No such image: {reference} (load it on any node")),
+                "{text}"
+            );
+            assert!(
+                text.ends_with("the built-in images are mesh/whoami:1 and mesh/whoami:2)"),
+                "{text}"
+            );
         }
     }
 }

@@ -95,7 +95,12 @@ impl Images for NativeImages {
 
     async fn import(&self, root: Receiver, import: Import) -> Result<Loaded, RuntimeError> {
         self.with(move |store| {
-            Ok(store.import(root, import.reference.as_deref(), &import.changes, &import.message)?)
+            Ok(store.import(
+                root,
+                import.reference.as_deref(),
+                &import.changes,
+                &import.message,
+            )?)
         })
         .await
     }
@@ -115,7 +120,8 @@ impl Images for NativeImages {
     ) -> Result<Receiver, RuntimeError> {
         let (mut sender, receiver) = transfer::channel();
         let known = names.clone();
-        self.with(move |store| Ok(known.iter().try_for_each(|name| store.check_savable(name))?)).await?;
+        self.with(move |store| Ok(known.iter().try_for_each(|name| store.check_savable(name))?))
+            .await?;
         let archive = self.clone();
         tokio::spawn(async move {
             let saved = archive.with(move |store| {
@@ -138,12 +144,14 @@ impl Images for NativeImages {
 
     async fn tag(&self, name: &str, reference: &str) -> Result<(), RuntimeError> {
         let (name, reference) = (name.to_owned(), reference.to_owned());
-        self.with(move |store| Ok(store.lock()?.tag(&name, &reference)?)).await
+        self.with(move |store| Ok(store.lock()?.tag(&name, &reference)?))
+            .await
     }
 
     async fn remove(&self, name: &str, force: bool) -> Result<Removed, RuntimeError> {
         let name = name.to_owned();
-        self.with_use_suspended(move |writer, in_use| writer.remove(&name, force, in_use)).await
+        self.with_use_suspended(move |writer, in_use| writer.remove(&name, force, in_use))
+            .await
     }
 
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError> {
@@ -156,7 +164,9 @@ impl Images for NativeImages {
     async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
         let prune = move |writer: &mut Writer, in_use: &InUse| {
             let ids = writer.store().list()?.into_iter().map(|image| image.id);
-            let kept = ids.filter(|id| !selected.contains(id)).map(|id| (id, String::new()));
+            let kept = ids
+                .filter(|id| !selected.contains(id))
+                .map(|id| (id, String::new()));
             writer.prune(all, &in_use.clone().into_iter().chain(kept).collect())
         };
         self.with_use_suspended(prune).await

@@ -26,9 +26,16 @@ const EXIT_CANNOT_EXECUTE: u8 = 126;
 /// Runs the init process of a task that has `--init`. `args` holds `--`, followed by the task's command. The calling
 /// process must be single-threaded.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let words: Result<Vec<CString>, _> = args.into_iter().map(|word| CString::new(word.into_vec())).collect();
-    let Ok(words) = words else { return ExitCode::from(EXIT_CANNOT_EXECUTE) };
-    let [dashes, program, ..] = words.as_slice() else { return ExitCode::from(EXIT_CANNOT_EXECUTE) };
+    let words: Result<Vec<CString>, _> = args
+        .into_iter()
+        .map(|word| CString::new(word.into_vec()))
+        .collect();
+    let Ok(words) = words else {
+        return ExitCode::from(EXIT_CANNOT_EXECUTE);
+    };
+    let [dashes, program, ..] = words.as_slice() else {
+        return ExitCode::from(EXIT_CANNOT_EXECUTE);
+    };
     let command = &words[1..];
     if dashes.as_c_str() != c"--" {
         return ExitCode::from(EXIT_CANNOT_EXECUTE);

@@ -9,9 +9,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use mesh_core::id::TaskId;
-use mesh_core::spec::LogDriver;
-use mesh_core::time::Timestamp;
+use mesh_model::id::TaskId;
+use mesh_model::spec::LogDriver;
+use mesh_model::time::Timestamp;
 
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
@@ -35,8 +35,16 @@ const OWNER_FILE: &str = "service";
 const PART_BYTES_REQUESTED_MAX: u64 = 64 << 20;
 
 /// Options of Docker's file-based log drivers that are accepted and ignored.
-const IGNORED_OPTIONS: [&str; 8] =
-    ["compress", "env", "env-regex", "labels", "labels-regex", "max-buffer-size", "mode", "tag"];
+const IGNORED_OPTIONS: [&str; 8] = [
+    "compress",
+    "env",
+    "env-regex",
+    "labels",
+    "labels-regex",
+    "max-buffer-size",
+    "mode",
+    "tag",
+];
 
 /// Returns the maximum size in bytes of each of a task's two log files, or 0 if no log is kept.
 ///
@@ -44,8 +52,13 @@ const IGNORED_OPTIONS: [&str; 8] =
 /// `PART_BYTES_REQUESTED_MAX`. Fails if the driver is unsupported. Also fails if an option of a file-based driver is
 /// unknown or invalid.
 pub fn part_bytes(driver: Option<&LogDriver>) -> Result<u64, RuntimeError> {
-    let invalid = |reason| RuntimeError::Invalid { field: "log driver", reason };
-    let Some(driver) = driver else { return Ok(PART_BYTES_MAX) };
+    let invalid = |reason| RuntimeError::Invalid {
+        field: "log driver",
+        reason,
+    };
+    let Some(driver) = driver else {
+        return Ok(PART_BYTES_MAX);
+    };
     match driver.name.as_str() {
         "none" => return Ok(0),
         // As in Docker, a task that logs to journald or syslog also gets a local log file, which `service logs` reads.
@@ -60,13 +73,26 @@ pub fn part_bytes(driver: Option<&LogDriver>) -> Result<u64, RuntimeError> {
     let (mut size, mut files) = (None, 1);
     for (name, value) in &driver.options {
         let malformed = || {
-            invalid(format!("{name}={value:?}: expected a positive number such as 3, or a size such as 10m"))
+            invalid(format!(
+                "{name}={value:?}: expected a positive number such as 3, or a size such as 10m"
+            ))
         };
         match name.as_str() {
             "max-size" => size = Some(bytes(value).ok_or_else(malformed)?),
-            "max-file" => files = value.parse().ok().filter(|files| *files > 0).ok_or_else(malformed)?,
+            "max-file" => {
+                files = value
+                    .parse()
+                    .ok()
+                    .filter(|files| *files > 0)
+                    .ok_or_else(malformed)?;
+            }
             name if IGNORED_OPTIONS.contains(&name) => {}
-            name => return Err(invalid(format!("unknown log opt '{name}' for {} log driver", driver.name))),
+            name => {
+                return Err(invalid(format!(
+                    "unknown log opt '{name}' for {} log driver",
+                    driver.name
+                )));
+            }
         }
     }
     let requested = size.map(|size: u64| size.saturating_mul(files) / 2);
@@ -82,7 +108,11 @@ fn bytes(text: &str) -> Option<u64> {
         .iter()
         .find_map(|(suffix, unit)| Some((lower.strip_suffix(suffix)?, *unit)))
         .unwrap_or((&lower, 1));
-    number.parse::<u64>().ok()?.checked_mul(unit).filter(|bytes| *bytes > 0)
+    number
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(unit)
+        .filter(|bytes| *bytes > 0)
 }
 
 /// The logs of a node's tasks.
@@ -112,7 +142,11 @@ impl LogStore {
     pub fn set_owner(&self, launch: &TaskLaunch) {
         if launch.standalone.is_none() {
             let labels = launch.container_labels();
-            let label = |key| labels.get(&format!("com.docker.swarm.{key}")).map_or("", String::as_str);
+            let label = |key| {
+                labels
+                    .get(&format!("com.docker.swarm.{key}"))
+                    .map_or("", String::as_str)
+            };
             let lines = ["service.name", "service.id", "task.name"].map(label).join("\n");
             // Ignore errors. A log without the file counts towards the share of the standalone containers.
             let _ = fs::write(self.of(launch.id).join(OWNER_FILE), lines);
@@ -140,7 +174,9 @@ impl LogStore {
             let task = entry.file_name().to_str().and_then(|name| name.parse().ok());
             !task.is_some_and(&exists)
         });
-        let mut kept: Vec<_> = ended.filter_map(|entry| RetainedLog::inspect(&entry.path()).ok()).collect();
+        let mut kept: Vec<_> = ended
+            .filter_map(|entry| RetainedLog::inspect(&entry.path()).ok())
+            .collect();
         kept.sort_unstable_by_key(|log| log.changed);
         while let Some(index) = next_to_delete(&kept) {
             remove_dir_all(&kept.remove(index).path)?;
@@ -158,14 +194,23 @@ fn next_to_delete(logs: &[RetainedLog]) -> Option<usize> {
     if !is_too_large && logs.len() <= RETAINED_LOGS_MAX {
         return None;
     }
-    let share = if is_too_large { RETAINED_BYTES_MAX } else { RETAINED_LOGS_MAX as u64 } / 4;
+    let share = if is_too_large {
+        RETAINED_BYTES_MAX
+    } else {
+        RETAINED_LOGS_MAX as u64
+    } / 4;
     let mut services = HashMap::<&str, (u64, Vec<usize>)>::new();
     for (index, log) in logs.iter().enumerate() {
-        let (held, indices) = services.entry(log.owner.lines().next().unwrap_or_default()).or_default();
+        let (held, indices) = services
+            .entry(log.owner.lines().next().unwrap_or_default())
+            .or_default();
         *held += if is_too_large { log.bytes } else { 1 };
         indices.push(index);
     }
-    let largest = services.into_values().filter(|(held, indices)| *held > share && indices.len() > 1).max();
+    let largest = services
+        .into_values()
+        .filter(|(held, indices)| *held > share && indices.len() > 1)
+        .max();
     Some(largest.map_or(0, |(_, indices)| indices[0]))
 }
 
@@ -182,8 +227,12 @@ impl RetainedLog {
     fn inspect(path: &Path) -> io::Result<Self> {
         let own = fs::metadata(path)?;
         let owner = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
-        let mut log =
-            Self { path: path.to_owned(), owner, changed: (own.mtime(), own.mtime_nsec()), bytes: 0 };
+        let mut log = Self {
+            path: path.to_owned(),
+            owner,
+            changed: (own.mtime(), own.mtime_nsec()),
+            bytes: 0,
+        };
         for part in fs::read_dir(path)? {
             let part = part?.metadata()?;
             log.changed = log.changed.max((part.mtime(), part.mtime_nsec()));
@@ -200,7 +249,13 @@ impl RetainedLog {
             task: self.path.file_name()?.to_str()?.parse().ok()?,
             service: lines.next()?.parse().ok()?,
             slot: lines.next()?.rsplit('.').nth(1)?.to_owned(),
-            changed: Timestamp(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?.try_into().ok()?),
+            changed: Timestamp(
+                seconds
+                    .checked_mul(1_000_000_000)?
+                    .checked_add(nanos)?
+                    .try_into()
+                    .ok()?,
+            ),
         })
     }
 }
@@ -212,15 +267,26 @@ mod tests {
     #[test]
     fn log_size_is_set_by_driver_options_up_to_a_maximum() {
         let requested = |name: &str, options: &[(&str, &str)]| {
-            let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            let driver = LogDriver { name: name.to_owned(), options: options.collect() };
+            let options = options
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let driver = LogDriver {
+                name: name.to_owned(),
+                options: options.collect(),
+            };
             part_bytes(Some(&driver)).map_err(|error| error.to_string())
         };
         assert_eq!(part_bytes(None).expect("bytes"), PART_BYTES_MAX);
         assert_eq!(requested("none", &[]), Ok(0));
         assert_eq!(requested("json-file", &[("tag", "x")]), Ok(PART_BYTES_MAX));
-        assert_eq!(requested("json-file", &[("max-size", "1m"), ("max-file", "3")]), Ok(1_500_000));
-        assert_eq!(requested("local", &[("max-size", "9G")]), Ok(PART_BYTES_REQUESTED_MAX));
+        assert_eq!(
+            requested("json-file", &[("max-size", "1m"), ("max-file", "3")]),
+            Ok(1_500_000)
+        );
+        assert_eq!(
+            requested("local", &[("max-size", "9G")]),
+            Ok(PART_BYTES_REQUESTED_MAX)
+        );
         for (name, option) in [
             ("gelf", ("gelf-address", "udp://192.0.2.1")),
             ("local", ("max-size", "many")),
@@ -235,8 +301,9 @@ mod tests {
     fn oldest_log_is_pruned_when_too_many_removed_tasks_have_logs() {
         let dir = tempfile::tempdir().expect("directory");
         let logs = LogStore::open(dir.path().join("logs")).expect("open");
-        let tasks: Vec<TaskId> =
-            (0..=RETAINED_LOGS_MAX + 1).map(|bits| TaskId::from_bits(bits as u128)).collect();
+        let tasks: Vec<TaskId> = (0..=RETAINED_LOGS_MAX + 1)
+            .map(|bits| TaskId::from_bits(bits as u128))
+            .collect();
         for (age, task) in tasks.iter().enumerate() {
             let log = logs.create(*task).expect("create").join("log");
             let file = fs::File::create(&log).expect("log");
@@ -247,7 +314,10 @@ mod tests {
         logs.prune(|task| task == oldest).expect("prune");
         let there: Vec<bool> = tasks.iter().map(|task| logs.of(*task).exists()).collect();
         assert_eq!(there.iter().filter(|there| !**there).count(), 1);
-        assert!(!there[RETAINED_LOGS_MAX], "the oldest log of a removed task is pruned");
+        assert!(
+            !there[RETAINED_LOGS_MAX],
+            "the oldest log of a removed task is pruned"
+        );
     }
 
     #[test]
@@ -267,7 +337,13 @@ mod tests {
         assert_eq!(next(&[("db", 3, 1), ("looping", 197, 1)]), None);
         assert_eq!(next(&[("db", 3, 1), ("looping", 198, 1)]), Some(3));
         assert_eq!(next(&[("db", 60, 1), ("verbose", 32, 8 << 20)]), Some(60));
-        let even = [("a", 1, 1), ("b", 50, 1), ("c", 50, 1), ("d", 50, 1), ("e", 50, 1)];
+        let even = [
+            ("a", 1, 1),
+            ("b", 50, 1),
+            ("c", 50, 1),
+            ("d", 50, 1),
+            ("e", 50, 1),
+        ];
         assert_eq!(next(&even), Some(0), "no service is over its share");
     }
 }

@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use mesh_core::spec::{Mount, MountSource, Propagation};
+use mesh_model::spec::{Mount, MountSource, Propagation};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +74,9 @@ pub struct TaskVolume {
 impl TaskVolume {
     /// Returns whether the volume's driver options make it read-only.
     pub fn is_read_only(&self) -> bool {
-        self.device.as_ref().is_some_and(|device| device.options.split(',').any(|option| option == "ro"))
+        self.device
+            .as_ref()
+            .is_some_and(|device| device.options.split(',').any(|option| option == "ro"))
     }
 }
 
@@ -112,11 +114,20 @@ impl Device {
                 Err(invalid("volume option", reason.to_owned()))
             }
             (kind, Some(device), options) => {
-                let (kind, options) =
-                    (kind.unwrap_or_else(|| "none".to_owned()), options.unwrap_or_default());
-                Ok(Some(Self { kind, source: device, options }))
+                let (kind, options) = (
+                    kind.unwrap_or_else(|| "none".to_owned()),
+                    options.unwrap_or_default(),
+                );
+                Ok(Some(Self {
+                    kind,
+                    source: device,
+                    options,
+                }))
             }
-            _ => Err(invalid("volume option", "missing device in volume options".to_owned())),
+            _ => Err(invalid(
+                "volume option",
+                "missing device in volume options".to_owned(),
+            )),
         }
     }
 }
@@ -144,16 +155,24 @@ pub fn resolve(
     for mount in spec {
         let target = target(&mount.target)?;
         if found.iter().any(|other: &TaskMount| other.target == target) {
-            return Err(invalid("target", format!("Duplicate mount point: {}", target.display())));
+            return Err(invalid(
+                "target",
+                format!("Duplicate mount point: {}", target.display()),
+            ));
         }
         let source = source(mount, volumes, &own.join(found.len().to_string()), api_socket)?;
         let propagation = match &mount.source {
-            MountSource::Bind { path, propagation, .. } => {
-                check_propagation(&bind_source(path, volumes), *propagation)?
-            }
+            MountSource::Bind {
+                path, propagation, ..
+            } => check_propagation(&bind_source(path, volumes), *propagation)?,
             _ => Propagation::RPrivate,
         };
-        found.push(TaskMount { target, read_only: mount.read_only, source, propagation });
+        found.push(TaskMount {
+            target,
+            read_only: mount.read_only,
+            source,
+            propagation,
+        });
     }
     for path in image_volumes {
         let target = target(path)?;
@@ -189,12 +208,19 @@ fn check_propagation(path: &Path, propagation: Propagation) -> Result<Propagatio
         statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map_err(RuntimeError::io("inspect", path))?;
     let table = "/proc/thread-self/mountinfo";
     let mounts = fs::read_to_string(table).map_err(RuntimeError::io("read", table))?;
-    let line = mounts.lines().find(|line| line.starts_with(&format!("{} ", file.stx_mnt_id)));
-    if needed.iter().any(|tag| line.is_some_and(|line| line.contains(tag))) {
+    let line = mounts
+        .lines()
+        .find(|line| line.starts_with(&format!("{} ", file.stx_mnt_id)));
+    if needed
+        .iter()
+        .any(|tag| line.is_some_and(|line| line.contains(tag)))
+    {
         return Ok(propagation);
     }
-    let reason =
-        format!("{} is not on a shared mount; run `mount --make-shared` on its mount point", path.display());
+    let reason = format!(
+        "{} is not on a shared mount; run `mount --make-shared` on its mount point",
+        path.display()
+    );
     Err(invalid("bind propagation", reason))
 }
 
@@ -212,7 +238,9 @@ fn invalid(field: &'static str, reason: String) -> RuntimeError {
 /// `/proc`.
 fn target(text: &str) -> Result<PathBuf, RuntimeError> {
     let path = Path::new(text);
-    let plain = path.components().all(|part| part != std::path::Component::ParentDir);
+    let plain = path
+        .components()
+        .all(|part| part != std::path::Component::ParentDir);
     if !path.is_absolute() || !plain || text.contains('\0') || path == Path::new("/") {
         return Err(invalid(
             "mount target",
@@ -246,7 +274,10 @@ fn source(
             let found = bind_source(path, volumes);
             if *create && !found.exists() {
                 create_public_dir(&found).map_err(|error| {
-                    invalid(field, format!("cannot create the bind source path {path}: {error}"))
+                    invalid(
+                        field,
+                        format!("cannot create the bind source path {path}: {error}"),
+                    )
                 })?;
             }
             if !found.exists() {
@@ -254,8 +285,18 @@ fn source(
             }
             TaskSource::Path(found)
         }
-        MountSource::Tmpfs { size_bytes, mode } => TaskSource::Tmpfs { size_bytes: *size_bytes, mode: *mode },
-        MountSource::Volume { name: None, driver, driver_options, no_copy, subpath, .. } => {
+        MountSource::Tmpfs { size_bytes, mode } => TaskSource::Tmpfs {
+            size_bytes: *size_bytes,
+            mode: *mode,
+        },
+        MountSource::Volume {
+            name: None,
+            driver,
+            driver_options,
+            no_copy,
+            subpath,
+            ..
+        } => {
             check_driver(driver)?;
             let device = Device::of_options(driver_options, false)?;
             TaskSource::Volume(TaskVolume {
@@ -264,7 +305,14 @@ fn source(
                 ..anonymous_volume(own, !no_copy)?
             })
         }
-        MountSource::Volume { name: Some(name), driver, driver_options, labels, no_copy, subpath } => {
+        MountSource::Volume {
+            name: Some(name),
+            driver,
+            driver_options,
+            labels,
+            no_copy,
+            subpath,
+        } => {
             let spec = VolumeSpec {
                 name: name.clone(),
                 driver: driver.clone(),
@@ -272,16 +320,22 @@ fn source(
                 labels: labels.to_map(),
             };
             let volume = volumes.use_volume(&spec)?;
-            TaskSource::Volume(TaskVolume { fill: !no_copy, subpath: subpath.clone(), ..volume })
+            TaskSource::Volume(TaskVolume {
+                fill: !no_copy,
+                subpath: subpath.clone(),
+                ..volume
+            })
         }
     })
 }
 
 /// Creates `dir` and its missing parents with mode 755 (octal), as Docker does for the source of a bind mount.
-fn create_public_dir(dir: &Path) -> std::io::Result<()> {
+pub fn create_public_dir(dir: &Path) -> std::io::Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     fs::create_dir_all(dir)?;
-    missing.iter().try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o755)))
+    missing
+        .iter()
+        .try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o755)))
 }
 
 /// Returns the host path that a bind mount of `path` exposes. If `path` is in Docker's volume directory but does not
@@ -310,7 +364,9 @@ pub fn check_driver(driver: &str) -> Result<(), RuntimeError> {
 pub fn renew_api_socket(launch: &TaskLaunch, socket: &Path, process: ProcessIdentity) {
     let is_socket = |mount: &&Mount| matches!(&mount.source, MountSource::Bind { path, .. } if is_api(Path::new(path), socket));
     let mounts = launch.options.mounts.iter().filter(is_socket);
-    let targets = mounts.map(|mount| (PathBuf::from(&mount.target), mount.read_only)).collect();
+    let targets = mounts
+        .map(|mount| (PathBuf::from(&mount.target), mount.read_only))
+        .collect();
     let replace = |pidfd| crate::live_mounts::replace_socket(targets, socket, &pidfd);
     if let Err(error) = process.open().and_then(|pidfd| pidfd.map_or(Ok(()), replace)) {
         tracing::warn!(task = %launch.id, %error, "failed to remount the API socket; the task cannot reach this node's API");
@@ -325,7 +381,12 @@ pub fn is_api(path: &Path, api_socket: &Path) -> bool {
 /// Creates an anonymous volume in `dir`.
 fn anonymous_volume(dir: &Path, fill: bool) -> Result<TaskVolume, RuntimeError> {
     create_data_dir(dir)?;
-    Ok(TaskVolume { dir: dir.to_owned(), fill, device: None, subpath: None })
+    Ok(TaskVolume {
+        dir: dir.to_owned(),
+        fill,
+        device: None,
+        subpath: None,
+    })
 }
 
 /// Creates a volume's directory and its `_data` subdirectory. Only root can enter the volume's directory. Tasks see

@@ -48,9 +48,13 @@ const RESOURCE_EXHAUSTION_ERRORS: [&str; 4] = [
 /// Fails with [`RuntimeError::NoOciRuntime`] if there is no such executable.
 pub fn find_runtime(name: &Path) -> Result<PathBuf, RuntimeError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|dir| dir.join(name));
+    let mut candidates = std::env::split_paths(&path)
+        .chain(["/usr/sbin".into()])
+        .map(|dir| dir.join(name));
     let found = candidates.find(|file| file.is_absolute() && is_executable(file));
-    found.ok_or_else(|| RuntimeError::NoOciRuntime { name: name.to_owned() })
+    found.ok_or_else(|| RuntimeError::NoOciRuntime {
+        name: name.to_owned(),
+    })
 }
 
 /// The process to start.
@@ -101,19 +105,31 @@ pub fn start(
         let path_of = |file: &File| format!("/proc/{own}/fd/{}", file.as_raw_fd());
         let (log, description) = (memory_file()?, memory_file()?);
         let mut command = Command::new(&record.oci.runtime);
-        command.arg("--root").arg(dir.file("oci")).args(["--log-format", "json", "--log", &path_of(&log)]);
+        command
+            .arg("--root")
+            .arg(dir.file("oci"))
+            .args(["--log-format", "json", "--log", &path_of(&log)]);
         if let Target::Exec(process) = target {
             serde_json::to_writer(io::BufWriter::new(&description), process)?;
             command.args(["exec", "--process", &path_of(&description)]);
         } else {
             command.arg("run");
         }
-        let console = streams.is_none().then(|| UnixListener::bind(&socket)).transpose()?;
+        let console = streams
+            .is_none()
+            .then(|| UnixListener::bind(&socket))
+            .transpose()?;
         command.args(console.iter().flat_map(|_| ["--console-socket", &socket]));
-        command.args(["--detach", "--pid-file", &pid_file, &record.prepared.container_id]).env_clear();
+        command
+            .args(["--detach", "--pid-file", &pid_file, &record.prepared.container_id])
+            .env_clear();
         let [stdin, stdout, stderr] = streams.unwrap_or_else(|| [(); 3].map(|()| Stdio::null()));
         let mut runtime = command.stdin(stdin).stdout(stdout).stderr(stderr).spawn()?;
-        if !wait_for_exit(runtime.id(), cancel, START_TIMEOUT_MS.try_into().unwrap_or(PollTimeout::MAX))? {
+        if !wait_for_exit(
+            runtime.id(),
+            cancel,
+            START_TIMEOUT_MS.try_into().unwrap_or(PollTimeout::MAX),
+        )? {
             runtime.kill()?;
             runtime.wait()?;
             return Ok(Err(RuntimeError::start(
@@ -124,16 +140,26 @@ pub fn start(
         let status = runtime.wait()?;
         if !status.success() {
             let message = last_error(log);
-            return message.map(|message| Err(classify(record, message))).ok_or_else(|| {
-                io::Error::other(format!("the OCI runtime failed ({status}) without logging an error"))
-            });
+            return message
+                .map(|message| Err(classify(record, message)))
+                .ok_or_else(|| {
+                    io::Error::other(format!(
+                        "the OCI runtime failed ({status}) without logging an error"
+                    ))
+                });
         }
-        let pid = fs::read_to_string(&pid_file)?.trim().parse().map_err(io::Error::other)?;
+        let pid = fs::read_to_string(&pid_file)?
+            .trim()
+            .parse()
+            .map_err(io::Error::other)?;
         let terminal = console.map(|listener| {
             listener.set_nonblocking(true)?;
             terminal::receive_now(listener.accept()?.0.as_fd())
         });
-        Ok(Ok(Started { pid, terminal: terminal.transpose()?.flatten() }))
+        Ok(Ok(Started {
+            pid,
+            terminal: terminal.transpose()?.flatten(),
+        }))
     };
     let result = run();
     for name in [&pid_file, &socket] {
@@ -163,7 +189,13 @@ pub fn private_null() -> io::Result<Stdio> {
     let tmpfs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&tmpfs)?;
     let root = fsmount(&tmpfs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    mknodat(&root, "null", FileType::CharacterDevice, Mode::from_raw_mode(0o666), makedev(1, 3))?;
+    mknodat(
+        &root,
+        "null",
+        FileType::CharacterDevice,
+        Mode::from_raw_mode(0o666),
+        makedev(1, 3),
+    )?;
     Ok(openat(&root, "null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
@@ -192,12 +224,23 @@ fn last_error(log: impl Read) -> Option<String> {
     let mut message = None;
     while !rest.is_empty() {
         let mut entries = serde_json::Deserializer::from_str(rest).into_iter::<LogEntry>();
-        let errors = entries.by_ref().map_while(Result::ok).filter(|entry| entry.level == "error");
+        let errors = entries
+            .by_ref()
+            .map_while(Result::ok)
+            .filter(|entry| entry.level == "error");
         message = errors.last().map(|entry| entry.msg).or(message);
         // Continue after a line that starts no entry.
-        rest = rest.get(entries.byte_offset()..)?.split_once('\n').map_or("", |(_, later)| later);
+        rest = rest
+            .get(entries.byte_offset()..)?
+            .split_once('\n')
+            .map_or("", |(_, later)| later);
     }
-    Some(message?.rsplit("unable to start container process: ").next()?.to_owned())
+    Some(
+        message?
+            .rsplit("unable to start container process: ")
+            .next()?
+            .to_owned(),
+    )
 }
 
 /// Converts an error message of the OCI runtime into a start error, and decides whether the node or the task is at
@@ -230,7 +273,10 @@ mod tests {
         let read = |parts: &[&[u8]]| last_error(parts.concat().as_slice());
         assert_eq!(read(&[runc, b"\n", warning]).unwrap(), "no program");
         assert_eq!(read(&[runc, crun, warning]).unwrap(), "no \u{fffd}");
-        assert_eq!(read(&[warning, b"\nnot JSON\n{}\n", runc, b"\n{\"msg"]).unwrap(), "no program");
+        assert_eq!(
+            read(&[warning, b"\nnot JSON\n{}\n", runc, b"\n{\"msg"]).unwrap(),
+            "no program"
+        );
         assert_eq!(read(&[warning]), None);
     }
 
@@ -238,12 +284,21 @@ mod tests {
     fn wait_for_exec_blocks_until_process_calls_execve() {
         let script = "exec 3<&0; (sleep 0.3; exec cat <&3) & echo $!; wait";
         let mut shell = Command::new("sh");
-        let mut shell =
-            shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut shell = shell
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut pid = String::new();
-        BufReader::new(shell.stdout.as_mut().unwrap()).read_line(&mut pid).unwrap();
+        BufReader::new(shell.stdout.as_mut().unwrap())
+            .read_line(&mut pid)
+            .unwrap();
         wait_for_exec(pid.trim().parse().unwrap()).unwrap();
-        assert_eq!(fs::read_to_string(format!("/proc/{}/comm", pid.trim())).unwrap(), "cat\n");
+        assert_eq!(
+            fs::read_to_string(format!("/proc/{}/comm", pid.trim())).unwrap(),
+            "cat\n"
+        );
         shell.wait().unwrap();
     }
 }

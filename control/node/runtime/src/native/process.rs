@@ -5,6 +5,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use procfs::FromRead;
+use procfs::process::{Stat, StatFlags, all_processes};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, waitpid};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -13,14 +15,6 @@ use crate::syscalls;
 
 /// Delay before retrying after an error while waiting for a process to exit.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-// Field numbers in `/proc/PID/stat`.
-const STAT_PARENT: usize = 4;
-const STAT_FLAGS: usize = 9;
-const STAT_START_TIME: usize = 22;
-
-/// The process flag that fork(2) sets and execve(2) clears (`include/linux/sched.h`).
-const PF_FORKNOEXEC: u64 = 0x40;
 
 /// The PID and start time of a process, which together are unique until the next reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +28,10 @@ pub struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns the identity of the process that currently has this PID. Fails if there is no such process.
     pub fn of(pid: u32) -> io::Result<Self> {
-        Ok(Self { pid, start: read_stat(pid, STAT_START_TIME)? })
+        Ok(Self {
+            pid,
+            start: read_stat(pid)?.starttime,
+        })
     }
 
     /// Returns the identity of the calling process.
@@ -96,7 +93,10 @@ async fn retry_forever<T>(pid: u32, mut attempt: impl FnMut() -> io::Result<T>) 
 
 /// Opens a pidfd for the process that currently has this PID.
 pub fn pidfd_of(pid: u32) -> io::Result<OwnedFd> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or(io::ErrorKind::InvalidInput)?;
     Ok(pidfd_open(pid, PidfdFlags::NONBLOCK)?)
 }
 
@@ -106,41 +106,45 @@ pub fn pidfd_of(pid: u32) -> io::Result<OwnedFd> {
 pub fn reap(child: u32, options: WaitOptions) -> io::Result<i32> {
     let wait = || waitpid(Pid::from_raw(child.cast_signed()), options);
     let status = rustix::io::retry_on_intr(wait)?.map(|(_, status)| status);
-    let code = status
-        .and_then(|status| status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal)));
+    let code = status.and_then(|status| {
+        status
+            .exit_status()
+            .or(status.terminating_signal().map(|signal| 128 + signal))
+    });
     code.ok_or_else(|| io::Error::other("the process has no exit status"))
 }
 
 /// Returns whether the process has exited, which makes its pidfd readable.
 fn has_ended(pidfd: &OwnedFd) -> io::Result<bool> {
-    Ok(poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO)? > 0)
+    Ok(poll(
+        &mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)],
+        PollTimeout::ZERO,
+    )? > 0)
 }
 
 /// Returns the children of the calling process, including those that have exited but are not reaped.
 pub fn children() -> io::Result<Vec<nix::unistd::Pid>> {
-    let pids =
-        std::fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let is_child =
-        |pid: &u32| read_stat(*pid, STAT_PARENT).is_ok_and(|parent| parent == u64::from(std::process::id()));
-    Ok(pids.filter(is_child).map(|pid| nix::unistd::Pid::from_raw(pid.cast_signed())).collect())
+    let own_pid = std::process::id().cast_signed();
+    let processes = all_processes().map_err(io::Error::other)?;
+    let stats = processes.filter_map(|process| process.ok()?.stat().ok());
+    Ok(stats
+        .filter(|stat| stat.ppid == own_pid)
+        .map(|stat| nix::unistd::Pid::from_raw(stat.pid))
+        .collect())
 }
 
 /// Returns whether the process has called execve(2) since it was forked. Fails if there is no such process.
 pub fn has_executed(pid: u32) -> io::Result<bool> {
-    Ok(read_stat(pid, STAT_FLAGS)? & PF_FORKNOEXEC == 0)
+    Ok(read_stat(pid)?.flags & StatFlags::PF_FORKNOEXEC.bits() == 0)
 }
 
-/// Reads a numeric field of `/proc/PID/stat`. Fields are numbered from 1, as in proc(5).
-fn read_stat(pid: u32, field: usize) -> io::Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    parse_stat(&text, field).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat: {text:?}")))
+/// Reads `/proc/PID/stat`. `procfs` only parses the file, because callers need the error number of a failed read.
+fn read_stat(pid: u32) -> io::Result<Stat> {
+    parse_stat(&std::fs::read(format!("/proc/{pid}/stat"))?)
 }
 
-fn parse_stat(stat: &str, field: usize) -> Option<u64> {
-    // Split the line at the last `)`, because the command name can contain spaces and parentheses. The remainder starts
-    // at field 3.
-    let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_ascii_whitespace().nth(field - 3)?.parse().ok()
+fn parse_stat(bytes: &[u8]) -> io::Result<Stat> {
+    Stat::from_read(bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -160,7 +164,10 @@ mod tests {
             Err(nix::errno::Errno::EMFILE.into())
         });
         assert_eq!(watched.await, "watched");
-        let mut child = std::process::Command::new("/bin/cat").stdin(Stdio::piped()).spawn().expect("spawn");
+        let mut child = std::process::Command::new("/bin/cat")
+            .stdin(Stdio::piped())
+            .spawn()
+            .expect("spawn");
         let process = ProcessIdentity::of(child.id()).expect("process");
         let ended = tokio::spawn(process.ended());
         drop(child.stdin.take());
@@ -171,28 +178,42 @@ mod tests {
 
     #[test]
     fn start_time_is_parsed_even_if_command_name_contains_parentheses() {
-        let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711 20 21";
+        let rest = format!(
+            "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711{}",
+            " 0".repeat(30)
+        );
         for name in ["(sh)", "(a) b)", "(((", "( 1 2 3 )"] {
-            assert_eq!(parse_stat(&format!("77 {name}) {rest}"), STAT_START_TIME), Some(4711), "{name}");
+            let stat = parse_stat(format!("77 {name}) {rest}").as_bytes()).expect(name);
+            assert_eq!(stat.starttime, 4711, "{name}");
         }
-        assert_eq!(parse_stat("77 (sh) S 1", STAT_START_TIME), None);
+        assert!(parse_stat(b"77 (sh) S 1").is_err());
     }
 
     #[test]
     fn opening_process_returns_none_if_its_pid_was_reused() {
         let own = ProcessIdentity::current().expect("own process");
         assert!(own.open().expect("open").is_some());
-        let earlier = ProcessIdentity { start: own.start + 1, ..own };
+        let earlier = ProcessIdentity {
+            start: own.start + 1,
+            ..own
+        };
         assert!(earlier.open().expect("open").is_none());
     }
 
     #[test]
     fn pidfd_is_not_returned_for_zombie_process() {
-        let mut child = std::process::Command::new("/bin/cat").stdin(Stdio::piped()).spawn().expect("spawn");
+        let mut child = std::process::Command::new("/bin/cat")
+            .stdin(Stdio::piped())
+            .spawn()
+            .expect("spawn");
         let process = ProcessIdentity::of(child.id()).expect("process");
         let pidfd = process.open().expect("open").expect("the process is running");
         drop(child.stdin.take());
-        poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).expect("poll");
+        poll(
+            &mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)],
+            PollTimeout::NONE,
+        )
+        .expect("poll");
         assert!(process.open().expect("open").is_none(), "not reaped");
         child.wait().expect("wait");
         assert!(process.open().expect("open").is_none(), "reaped");

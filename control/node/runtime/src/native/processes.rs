@@ -27,7 +27,11 @@ pub async fn list(pids: &BTreeSet<u32>, options: &str) -> Result<ProcessTable, R
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
         return Err(invalid(
-            errors.lines().find(|line| !line.trim().is_empty()).unwrap_or("ps failed").trim(),
+            errors
+                .lines()
+                .find(|line| !line.trim().is_empty())
+                .unwrap_or("ps failed")
+                .trim(),
         ));
     }
     parse(&String::from_utf8_lossy(&output.stdout), pids)
@@ -36,14 +40,19 @@ pub async fn list(pids: &BTreeSet<u32>, options: &str) -> Result<ProcessTable, R
 
 async fn run(options: &str, selection: &[&str]) -> Result<Output, RuntimeError> {
     let mut ps = Command::new("ps");
-    ps.args(options.split_whitespace()).args(selection).env("LC_ALL", "C");
+    ps.args(options.split_whitespace())
+        .args(selection)
+        .env("LC_ALL", "C");
     let ran = timeout(PS_TIMEOUT, ps.stdin(Stdio::null()).kill_on_drop(true).output()).await;
     let ran = ran.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     ran.map_err(RuntimeError::io("run", "ps (from the procps package)"))
 }
 
 fn invalid(reason: &str) -> RuntimeError {
-    RuntimeError::Invalid { field: "ps options", reason: reason.to_owned() }
+    RuntimeError::Invalid {
+        field: "ps options",
+        reason: reason.to_owned(),
+    }
 }
 
 /// Parses the output of `ps`, in which only the last column may contain spaces. Keeps only the rows whose PID is in
@@ -56,9 +65,18 @@ fn parse(text: &str, pids: &BTreeSet<u32>) -> Option<ProcessTable> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         pids.contains(&fields.get(at)?.parse().ok()?).then_some(())?;
         let (single, last) = fields.split_at_checked(titles.len() - 1)?;
-        Some(single.iter().map(|field| (*field).to_owned()).chain([last.join(" ")]).collect())
+        Some(
+            single
+                .iter()
+                .map(|field| (*field).to_owned())
+                .chain([last.join(" ")])
+                .collect(),
+        )
     };
-    Some(ProcessTable { rows: lines.filter_map(row).collect(), titles })
+    Some(ProcessTable {
+        rows: lines.filter_map(row).collect(),
+        titles,
+    })
 }
 
 #[cfg(test)]
@@ -84,14 +102,26 @@ mod needs_root {
         let own = BTreeSet::from([std::process::id()]);
         let table = list(&own, "-e -o pid,comm").await.expect("ps");
         assert_eq!((table.titles.len(), table.rows.len()), (2, 1), "{table:?}");
-        let mut other = Command::new("sleep").arg("60").uid(65534).kill_on_drop(true).spawn().expect("sleep");
+        let mut other = Command::new("sleep")
+            .arg("60")
+            .uid(65534)
+            .kill_on_drop(true)
+            .spawn()
+            .expect("sleep");
         let other_id = BTreeSet::from([other.id().expect("the process is running")]);
         for options in ["-o pid,user", "-ef", "-eo pid"] {
             let table = list(&other_id, options).await.expect("ps");
-            assert_eq!(table.rows.len(), 1, "process of another user, options {options}: {table:?}");
+            assert_eq!(
+                table.rows.len(),
+                1,
+                "process of another user, options {options}: {table:?}"
+            );
         }
         other.kill().await.expect("killed");
-        let error = list(&own, "--no-such-option").await.expect_err("refused").to_string();
+        let error = list(&own, "--no-such-option")
+            .await
+            .expect_err("refused")
+            .to_string();
         assert!(error.starts_with("invalid ps options: "), "{error}");
     }
 }

@@ -6,9 +6,9 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use mesh_core::id::TaskId;
-use mesh_core::spec::Propagation;
 use mesh_image::InUse;
+use mesh_model::id::TaskId;
+use mesh_model::spec::Propagation;
 
 use super::NativeConfig;
 use super::cgroup::Cgroups;
@@ -30,10 +30,11 @@ use crate::task_table::KILL_TIMEOUT;
 /// Maximum length of a hostname on Linux, in bytes.
 const HOSTNAME_MAX: usize = 64;
 
-/// The first lines of every task's `/etc/hosts`.
+/// The first lines of every task's `/etc/hosts`. `localhost` has no IPv6 address, because a client that tries only the first
+/// address, as Alpine's wget does, would miss a server that listens on 0.0.0.0.
 const LOCALHOST: &str = "\
 127.0.0.1\tlocalhost
-::1\tlocalhost ip6-localhost ip6-loopback
+::1\tip6-localhost ip6-loopback
 fe00::0\tip6-localnet
 ff00::0\tip6-mcastprefix
 ff02::1\tip6-allnodes
@@ -101,7 +102,11 @@ impl Provisioner {
         let mut names = self.cgroups.task_names()?;
         for path in [&self.tasks, &self.netns, &self.overlays] {
             let entries = fs::read_dir(path).map_err(RuntimeError::io("list", path))?;
-            names.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
+            names.extend(
+                entries
+                    .flatten()
+                    .filter_map(|entry| entry.file_name().into_string().ok()),
+            );
         }
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
@@ -137,7 +142,12 @@ impl Provisioner {
         let shim_cgroup = self.cgroups.create(&name, &launch.resources)?;
         let cgroup = self.cgroups.task(&name);
         let cgroups_path = self.cgroups.container_path(&name);
-        let oci = OciSettings { runtime, cgroups_path, shim_cgroup, can_limit_swap: cgroup.can_limit_swap() };
+        let oci = OciSettings {
+            runtime,
+            cgroups_path,
+            shim_cgroup,
+            can_limit_swap: cgroup.can_limit_swap(),
+        };
         if launch.options.host_network {
             netns::mount_of_process(std::process::id(), &netns)?;
         } else {
@@ -145,13 +155,25 @@ impl Provisioner {
         }
         // Block the removal of volumes until the task's metadata file is written. From then on, that file marks the
         // task's volumes as in use.
-        let _held = (!launch.options.mounts.is_empty()).then(|| self.volumes.lock()).transpose()?;
+        let _held = (!launch.options.mounts.is_empty())
+            .then(|| self.volumes.lock())
+            .transpose()?;
         let own = overlay.join("volumes");
-        let mut mounts =
-            mounts::resolve(launch, &image.config.volumes, &self.volumes, &own, &self.api_socket)?;
-        let has_check_command = health.as_ref().is_some_and(|check| check.probe.command().is_some());
+        let mut mounts = mounts::resolve(
+            launch,
+            &image.config.volumes,
+            &self.volumes,
+            &own,
+            &self.api_socket,
+        )?;
+        let has_check_command = health
+            .as_ref()
+            .is_some_and(|check| check.probe.command().is_some());
         let helper = (has_check_command || launch.debug_target().is_some()).then_some(HELPER_PATH);
-        for target in helper.into_iter().chain(launch.options.init.then_some(init::PATH)) {
+        for target in helper
+            .into_iter()
+            .chain(launch.options.init.then_some(init::PATH))
+        {
             let source = TaskSource::Path(self.images.built_in_layer()?.join("bin/whoami"));
             mounts.push(TaskMount {
                 target: target.into(),
@@ -160,8 +182,13 @@ impl Provisioner {
                 propagation: Propagation::RPrivate,
             });
         }
-        let local_data = launch.local_data(lasting.is_some());
-        let prepared = PreparedTask { netns, container_id: random_id()?, health, local_data };
+        let local_data = launch.local_data(lasting.is_some(), &self.volumes.specs_for(launch))?;
+        let prepared = PreparedTask {
+            netns,
+            container_id: random_id()?,
+            health,
+            local_data,
+        };
         let record = TaskRecord {
             format: FORMAT,
             launch: launch.clone(),
@@ -195,7 +222,11 @@ impl Provisioner {
         errors.extend(remove_dir_all(dir.path()).err());
         errors.extend(self.logs.prune(|task| self.task_dir(task).path().exists()).err());
         self.cgroups.prune();
-        if errors.is_empty() { Ok(()) } else { Err(RuntimeError::Cleanup { task, errors }) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(RuntimeError::Cleanup { task, errors })
+        }
     }
 
     /// Kills the task's processes and its shim, and waits until they are gone.
@@ -218,7 +249,10 @@ fn kill_cgroup(cgroups: &Cgroups, task: TaskId) -> Result<(), RuntimeError> {
     if cgroup.wait_empty(KILL_TIMEOUT)? {
         Ok(())
     } else {
-        Err(RuntimeError::Unkillable { task, seconds: KILL_TIMEOUT.as_secs() })
+        Err(RuntimeError::Unkillable {
+            task,
+            seconds: KILL_TIMEOUT.as_secs(),
+        })
     }
 }
 
@@ -256,13 +290,25 @@ pub fn validate(launch: &TaskLaunch) -> Result<(), RuntimeError> {
             );
         }
     }
-    if let Some(signal) = launch.stop_signal.filter(|signal| !(1..=SIGNAL_MAX).contains(signal)) {
+    if let Some(signal) = launch
+        .stop_signal
+        .filter(|signal| !(1..=SIGNAL_MAX).contains(signal))
+    {
         return refuse("stop signal", format!("{signal} is not a valid signal number"));
     }
-    if let Some(entry) = launch.env.iter().find(|entry| entry.starts_with('=') || entry.contains('\0')) {
+    if let Some(entry) = launch
+        .env
+        .iter()
+        .find(|entry| entry.starts_with('=') || entry.contains('\0'))
+    {
         return refuse("environment variable", format!("{entry:?}"));
     }
-    if let Some(word) = launch.command.iter().chain(&launch.args).find(|word| word.contains('\0')) {
+    if let Some(word) = launch
+        .command
+        .iter()
+        .chain(&launch.args)
+        .find(|word| word.contains('\0'))
+    {
         return refuse("command", format!("{word:?} contains a NUL byte"));
     }
     match &launch.dir {
@@ -282,7 +328,10 @@ pub fn etc_files(launch: &TaskLaunch, container_id: &str) -> [(&'static str, Str
     let own = launch.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
     let hostname = launch.hostname_in(container_id);
     [
-        ("hosts", format!("{LOCALHOST}{own}\t{hostname}\n{}", lines(&launch.hosts))),
+        (
+            "hosts",
+            format!("{LOCALHOST}{own}\t{hostname}\n{}", lines(&launch.hosts)),
+        ),
         ("hostname", format!("{hostname}\n")),
         ("resolv.conf", lines(&launch.resolv_conf)),
     ]

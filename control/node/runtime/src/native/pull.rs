@@ -37,18 +37,36 @@ pub async fn pull(
     let chain = registry.manifests().await?;
     report(steps, &tag, &format!("Pulling from {}", name.repository));
     let config = registry.config(chain.config()).await?;
-    let (known, digest) = (images.inspect(&chain.config().digest.to_string()).await.is_ok(), chain.digest());
+    let (known, digest) = (
+        images.inspect(&chain.config().digest.to_string()).await.is_ok(),
+        chain.digest(),
+    );
     let (wanted, text) = (chain.clone(), config.clone());
-    let missing = images.with(move |store| Ok(store.missing_layers(&wanted, &text)?)).await?;
+    let missing = images
+        .with(move |store| Ok(store.missing_layers(&wanted, &text)?))
+        .await?;
     let mut downloads = Vec::new();
     for (index, (layer, missing)) in chain.layers().iter().zip(missing).enumerate() {
-        report(steps, &short(layer), if missing.is_some() { "Pulling fs layer" } else { "Already exists" });
+        report(
+            steps,
+            &short(layer),
+            if missing.is_some() {
+                "Pulling fs layer"
+            } else {
+                "Already exists"
+            },
+        );
         let registry = &registry;
         downloads
             .extend(missing.map(|layer| async move { (index, fetch(images, registry, layer, steps).await) }));
     }
     let layers = chain.layers().iter().map(|_| None).collect();
-    let mut image = PulledImage { reference: reference.to_owned(), chain, config, layers };
+    let mut image = PulledImage {
+        reference: reference.to_owned(),
+        chain,
+        config,
+        layers,
+    };
     let mut downloads = stream::iter(downloads).buffer_unordered(CONCURRENT_DOWNLOADS);
     let mut pulled = Vec::new();
     while let Some((index, download)) = downloads.next().await {
@@ -67,7 +85,11 @@ pub async fn pull(
         report(steps, layer, "Pull complete");
     }
     report(steps, "", &format!("Digest: {digest}"));
-    let done = if known { "Image is up to date" } else { "Downloaded newer image" };
+    let done = if known {
+        "Image is up to date"
+    } else {
+        "Downloaded newer image"
+    };
     report(steps, "", &format!("Status: {done} for {reference}"));
     Ok(())
 }
@@ -93,10 +115,16 @@ async fn fetch(
     let spooled = images.with(move |store| Ok(store.spool_layer(receiver, &wanted)?));
     let both = async { tokio::join!(download(registry, &layer, sender, steps), spooled) };
     let limit = LAYER_BASE_TIMEOUT + Duration::from_secs(layer.size / BYTES_PER_SECOND_MIN);
-    let (downloaded, spooled) = timeout(limit, both).await.map_err(|_| RegistryError::Unreachable {
-        registry: registry.name().registry.clone(),
-        reason: format!("download of layer {} timed out after {} s", layer.digest, limit.as_secs()),
-    })?;
+    let (downloaded, spooled) = timeout(limit, both)
+        .await
+        .map_err(|_| RegistryError::Unreachable {
+            registry: registry.name().registry.clone(),
+            reason: format!(
+                "download of layer {} timed out after {} s",
+                layer.digest,
+                limit.as_secs()
+            ),
+        })?;
     // A failed download also makes the image store fail, so the download's error is the real cause.
     downloaded?;
     let file = spooled?;
@@ -119,7 +147,12 @@ async fn download(
         if current - reported >= PROGRESS_STEP_BYTES {
             reported = current;
             let status = "Downloading".to_owned();
-            let _ = steps.send(PullStep { id: short(layer), status, current, total: layer.size });
+            let _ = steps.send(PullStep {
+                id: short(layer),
+                status,
+                current,
+                total: layer.size,
+            });
         }
         if !sender.send(part).await {
             return Ok(());
@@ -131,7 +164,11 @@ async fn download(
 
 fn report(steps: &Steps, id: &str, status: &str) {
     // Ignore a send error, which only means that the receiver of the progress updates has been dropped.
-    let _ = steps.send(PullStep { id: id.to_owned(), status: status.to_owned(), ..PullStep::default() });
+    let _ = steps.send(PullStep {
+        id: id.to_owned(),
+        status: status.to_owned(),
+        ..PullStep::default()
+    });
 }
 
 /// Returns a layer's short ID as `docker pull` shows it: the first 12 hexadecimal digits of the layer's digest.

@@ -7,7 +7,7 @@
 //! Images and volumes are untrusted. Paths in them are resolved only relative to a descriptor, with openat2(2) or one
 //! component at a time.
 
-mod copy_tree;
+pub mod copy_tree;
 mod volume;
 
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use mesh_core::spec::Propagation;
+use mesh_model::spec::Propagation;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use oci_spec::runtime::Mount;
@@ -53,15 +53,27 @@ pub fn mount_all(
     // Clone the source of each bind mount that has shared propagation. This must happen before all mounts in this
     // namespace become slave mounts. The clones stay in the host's peer groups, so mounts made under them still
     // propagate to the host.
-    let shared = record.mounts.iter().map(|mount| match (&mount.source, mount.propagation) {
-        (TaskSource::Path(path), Propagation::Shared | Propagation::RShared) => clone_mount(CWD, path)
-            .map(Some)
-            .map_err(RuntimeError::of_task(format!("mount {}", path.display()))),
-        _ => Ok(None),
-    });
+    let shared = record
+        .mounts
+        .iter()
+        .map(|mount| match (&mount.source, mount.propagation) {
+            (TaskSource::Path(path), Propagation::Shared | Propagation::RShared) => clone_mount(CWD, path)
+                .map(Some)
+                .map_err(RuntimeError::of_task(format!("mount {}", path.display()))),
+            _ => Ok(None),
+        });
     let shared: Vec<_> = shared.collect::<Result<_, _>>()?;
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
-        .map_err(RuntimeError::io("disable mount propagation to the host for", &root_path))?;
+    mount(
+        None::<&str>,
+        "/",
+        None::<&str>,
+        MsFlags::MS_REC | MsFlags::MS_SLAVE,
+        None::<&str>,
+    )
+    .map_err(RuntimeError::io(
+        "disable mount propagation to the host for",
+        &root_path,
+    ))?;
     let root = mount_overlay(record).map_err(RuntimeError::of_task("mount the image's layers"))?;
     add_standard_files(&root).map_err(RuntimeError::of_task(
         "create /etc/hosts and the other standard files in the task's root filesystem",
@@ -69,7 +81,11 @@ pub fn mount_all(
 
     let stage = dir.file("stage");
     create_private_dir(&stage)?;
-    let bytes = ETC_BYTES_MAX + files.iter().map(|file| file.data.len() + PAGE_BYTES_MAX).sum::<usize>();
+    let bytes = ETC_BYTES_MAX
+        + files
+            .iter()
+            .map(|file| file.data.len() + PAGE_BYTES_MAX)
+            .sum::<usize>();
     mount_memory("tmpfs", &stage, &format!("mode=700,size={bytes}"))
         .map_err(RuntimeError::io("mount a tmpfs at", &stage))?;
 
@@ -82,7 +98,12 @@ pub fn mount_all(
     let mut add_file = |target: &str, data: &[u8], owner, mode, read_only| {
         let staged = next.next().unwrap_or_default();
         create_owned(&staged, data, owner, mode).map_err(RuntimeError::io("write", target))?;
-        mounts.push(bundle::bind(&staged, Path::new(target), read_only, Propagation::RPrivate));
+        mounts.push(bundle::bind(
+            &staged,
+            Path::new(target),
+            read_only,
+            Propagation::RPrivate,
+        ));
         Ok::<_, RuntimeError>(())
     };
     for (name, text) in etc_files(&record.launch, &record.prepared.container_id) {
@@ -129,9 +150,17 @@ fn task_mount(mount: &TaskMount, root: &OwnedFd, tree: Option<OwnedFd>, staged: 
             let size = (*size_bytes > 0).then(|| format!("size={size_bytes}"));
             let mode = mode.map(|mode| format!("mode={mode:o}"));
             let mut options = vec!["noexec", "nosuid", "nodev", "rprivate"];
-            options
-                .extend([size.as_deref(), mode.as_deref(), read_only.then_some("ro")].into_iter().flatten());
-            return Ok(bundle::mount("tmpfs", Path::new("tmpfs"), &mount.target, &options));
+            options.extend(
+                [size.as_deref(), mode.as_deref(), read_only.then_some("ro")]
+                    .into_iter()
+                    .flatten(),
+            );
+            return Ok(bundle::mount(
+                "tmpfs",
+                Path::new("tmpfs"),
+                &mount.target,
+                &options,
+            ));
         }
     };
     Ok(bundle::bind(&source, &mount.target, read_only, mount.propagation))
@@ -152,7 +181,13 @@ fn mount_overlay(record: &TaskRecord) -> io::Result<OwnedFd> {
         lower.push(name);
     }
     let options = format!("lowerdir={},upperdir=upper,workdir=work", lower.join(":"));
-    mount(Some("overlay"), &record.root(), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
+    mount(
+        Some("overlay"),
+        &record.root(),
+        Some("overlay"),
+        MsFlags::empty(),
+        Some(options.as_str()),
+    )?;
     Ok(File::open(record.root())?.into())
 }
 
@@ -164,10 +199,25 @@ fn add_standard_files(root: &OwnedFd) -> io::Result<()> {
         remove(root, name);
         let _exists = mkdirat(root, name, Mode::from_raw_mode(0o755));
     }
-    let etc = openat(root, "etc", OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-    for (dir, name) in [(root, ".dockerenv"), (&etc, "hosts"), (&etc, "hostname"), (&etc, "resolv.conf")] {
+    let etc = openat(
+        root,
+        "etc",
+        OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    for (dir, name) in [
+        (root, ".dockerenv"),
+        (&etc, "hosts"),
+        (&etc, "hostname"),
+        (&etc, "resolv.conf"),
+    ] {
         remove(dir, name);
-        openat(dir, name, OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC, Mode::from_raw_mode(0o755))?;
+        openat(
+            dir,
+            name,
+            OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC,
+            Mode::from_raw_mode(0o755),
+        )?;
     }
     remove(&etc, "mtab");
     Ok(symlinkat("/proc/mounts", &etc, "mtab")?)

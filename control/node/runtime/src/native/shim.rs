@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, umask};
 
-pub use self::exec::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED, probe_status};
+pub use self::exec::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED, NotStarted, probe_status};
 use super::task_dir::TaskDir;
 
 /// Exit status for an invalid command line.

@@ -39,7 +39,9 @@ pub fn start_shim(
     let child = {
         let mut shim = command(exe, "run", dir);
         mesh_process::journal::share_with(shim.stderr(stderr));
-        shim.stdin(OwnedFd::from(listener)).stdout(OwnedFd::from(theirs)).spawn()
+        shim.stdin(OwnedFd::from(listener))
+            .stdout(OwnedFd::from(theirs))
+            .spawn()
     };
     let mut child = child.map_err(RuntimeError::io("run", exe))?;
     let sent = secret_files::send(files, &socket).and_then(|()| socket.shutdown(Shutdown::Write));
@@ -53,7 +55,11 @@ pub fn start_shim(
         Ok(StartReport::Failed(failure)) => RuntimeError::Start(failure),
         Err(_) => {
             let output = std::fs::read_to_string(&log).unwrap_or_default();
-            let output = if output.is_empty() { "see meshd's log" } else { output.trim() };
+            let output = if output.is_empty() {
+                "see meshd's log"
+            } else {
+                output.trim()
+            };
             RuntimeError::start(Origin::Node, format!("the shim failed: {output}"))
         }
     };
@@ -73,7 +79,11 @@ pub fn start_shim(
 /// under high CPU load.
 pub fn command(exe: &Path, verb: &str, dir: &TaskDir) -> Command {
     let mut command = Command::new(exe);
-    command.arg0(PROCESS_NAME).args(["shim", verb]).arg(dir.path()).env_clear();
+    command
+        .arg0(PROCESS_NAME)
+        .args(["shim", verb])
+        .arg(dir.path())
+        .env_clear();
     command
 }
 
@@ -94,5 +104,8 @@ pub fn exec_command(
 
 /// Returns the exit code, or 128 plus the signal number if a signal killed the process.
 pub fn exit_code(status: ExitStatus) -> i32 {
-    status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(-1)
+    status
+        .code()
+        .or_else(|| status.signal().map(|signal| 128 + signal))
+        .unwrap_or(-1)
 }

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::TaskCgroup;
@@ -82,7 +82,10 @@ impl TaskRecord {
     /// Returns the number of the task's stop signal. The task's setting overrides the image's, and the default is
     /// SIGTERM.
     pub fn stop_signal(&self) -> i32 {
-        self.launch.stop_signal.or(self.image.config.stop_signal).unwrap_or(nix::libc::SIGTERM)
+        self.launch
+            .stop_signal
+            .or(self.image.config.stop_signal)
+            .unwrap_or(nix::libc::SIGTERM)
     }
 
     /// Returns the task's hostname.

@@ -30,7 +30,9 @@ pub struct User {
 ///
 /// Fails if a name is unknown, an ID is out of range, or the files cannot be read.
 pub fn resolve(root: &OwnedFd, record: &TaskRecord, wanted: Option<&str>) -> Result<User, RuntimeError> {
-    let wanted = wanted.or(record.launch.user.as_deref()).unwrap_or(&record.image.config.user);
+    let wanted = wanted
+        .or(record.launch.user.as_deref())
+        .unwrap_or(&record.image.config.user);
     let (passwd, group) = (text(root, "/etc/passwd")?, text(root, "/etc/group")?);
     let mut user = find_user(wanted, &passwd, &group)?;
     for name in &record.launch.options.groups {
@@ -41,8 +43,11 @@ pub fn resolve(root: &OwnedFd, record: &TaskRecord, wanted: Option<&str>) -> Res
 
 /// Resolves `user` and `group` to the UID and GID that should own a file. Each may be a number or a name.
 pub fn owner(root: &OwnedFd, user: &str, group: &str) -> Result<(u32, u32), RuntimeError> {
-    let found =
-        find_user(&format!("{user}:{group}"), &text(root, "/etc/passwd")?, &text(root, "/etc/group")?)?;
+    let found = find_user(
+        &format!("{user}:{group}"),
+        &text(root, "/etc/passwd")?,
+        &text(root, "/etc/group")?,
+    )?;
     Ok((found.uid, found.gid))
 }
 
@@ -87,20 +92,37 @@ fn find_user(wanted: &str, passwd: &str, group: &str) -> Result<User, RuntimeErr
     let entry = find_entry(passwd, user);
     let uid = parse_id(entry.as_ref().map_or(user, |fields| fields[2]), "user", "passwd")?;
     Ok(match entry {
-        _ if !named_group.is_empty() => User { uid, gid: group_id(named_group, group)?, groups: Vec::new() },
-        None => User { uid, gid: 0, groups: Vec::new() },
+        _ if !named_group.is_empty() => User {
+            uid,
+            gid: group_id(named_group, group)?,
+            groups: Vec::new(),
+        },
+        None => User {
+            uid,
+            gid: 0,
+            groups: Vec::new(),
+        },
         Some(fields) => {
             let joined = entries(group).filter(|group| group[3].split(',').any(|member| member == fields[0]));
-            let groups =
-                joined.map(|group| parse_id(group[2], "group", "group")).collect::<Result<_, _>>()?;
-            let gid = if fields[3].is_empty() { 0 } else { parse_id(fields[3], "group", "group")? };
+            let groups = joined
+                .map(|group| parse_id(group[2], "group", "group"))
+                .collect::<Result<_, _>>()?;
+            let gid = if fields[3].is_empty() {
+                0
+            } else {
+                parse_id(fields[3], "group", "group")?
+            };
             User { uid, gid, groups }
         }
     })
 }
 
 fn group_id(wanted: &str, group: &str) -> Result<u32, RuntimeError> {
-    parse_id(find_entry(group, wanted).map_or(wanted, |fields| fields[2]), "group", "group")
+    parse_id(
+        find_entry(group, wanted).map_or(wanted, |fields| fields[2]),
+        "group",
+        "group",
+    )
 }
 
 /// Parses a passwd(5) or group(5) file and yields the first four fields of each line. Skips lines without a numeric ID.
@@ -116,8 +138,13 @@ fn entries(file: &str) -> impl Iterator<Item = [&str; 4]> {
 /// not a number, searches by name instead.
 fn find_entry<'a>(file: &'a str, wanted: &str) -> Option<[&'a str; 4]> {
     let number = wanted.parse::<i64>().ok();
-    entries(file)
-        .find(|fields| if number.is_some() { fields[2].parse().ok() == number } else { fields[0] == wanted })
+    entries(file).find(|fields| {
+        if number.is_some() {
+            fields[2].parse().ok() == number
+        } else {
+            fields[0] == wanted
+        }
+    })
 }
 
 /// Parses a user or group ID, and fails if it is outside the range that Docker allows. The range check matters because
@@ -164,15 +191,33 @@ mod tests {
     #[test]
     fn untidy_passwd_entries_are_read() {
         let user = find_user("app", "  app:x:7:::/:/bin/sh\n", "logs:x:50:app \n").unwrap();
-        assert_eq!(user, User { uid: 7, gid: 0, groups: vec![50] });
+        assert_eq!(
+            user,
+            User {
+                uid: 7,
+                gid: 0,
+                groups: vec![50]
+            }
+        );
     }
 
     #[test]
     fn uid_or_gid_is_rejected_if_out_of_range() {
         let passwd = "evil:x:4294967295:0::/:/bin/sh\nbadgroup:x:7:-1::/:/bin/sh\n";
-        for wanted in ["4294967295", "4294967296", "2147483648", "-1", "1:4294967295", "evil", "badgroup"] {
+        for wanted in [
+            "4294967295",
+            "4294967296",
+            "2147483648",
+            "-1",
+            "1:4294967295",
+            "evil",
+            "badgroup",
+        ] {
             let error = find_user(wanted, passwd, GROUP).expect_err(wanted).to_string();
-            assert!(error.ends_with("must be in range 0-2147483647"), "{wanted}: {error}");
+            assert!(
+                error.ends_with("must be in range 0-2147483647"),
+                "{wanted}: {error}"
+            );
         }
     }
 

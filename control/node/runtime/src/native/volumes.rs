@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use mesh_process::quarantine::move_aside;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use super::{NativeConfig, blocking};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, disk_usage, remove_dir_all};
 use crate::state_file::{missing_if_corrupt, read, write_durable};
+use crate::task::TaskLaunch;
 use crate::volume::{CORRUPT_LABEL, Marks, Volume, VolumeSpec, Volumes, read_stamp};
 
 /// The native runtime's store of named volumes.
@@ -74,7 +75,24 @@ impl VolumeStore {
     pub fn use_volume(&self, spec: &VolumeSpec) -> Result<TaskVolume, RuntimeError> {
         let volume = self.get_or_create(spec)?;
         let device = Device::of_options(&volume.spec.driver_options, true)?;
-        Ok(TaskVolume { dir: self.volumes.join(&spec.name), fill: true, device, subpath: None })
+        Ok(TaskVolume {
+            dir: self.volumes.join(&spec.name),
+            fill: true,
+            device,
+            subpath: None,
+        })
+    }
+
+    /// Returns the definitions of the existing volumes that `launch` mounts.
+    pub(super) fn specs_for(&self, launch: &TaskLaunch) -> Vec<VolumeSpec> {
+        let names = launch
+            .options
+            .mounts
+            .iter()
+            .filter_map(|mount| mount.source.volume_name());
+        names
+            .filter_map(|name| Some(self.record(name).ok()??.spec))
+            .collect()
     }
 
     /// Creates a volume at a user's request. If the volume exists but its `volume.json` is corrupt, replaces that file
@@ -96,7 +114,13 @@ impl VolumeStore {
         let dir = self.volumes.join(&spec.name);
         if self.record(&spec.name)?.is_none() {
             create_data_dir(&dir)?;
-            write_durable(&dir.join("volume.json"), &VolumeRecord { spec: spec.clone(), created_at: now() })?;
+            write_durable(
+                &dir.join("volume.json"),
+                &VolumeRecord {
+                    spec: spec.clone(),
+                    created_at: now(),
+                },
+            )?;
         }
         self.find(&spec.name)
     }
@@ -109,18 +133,29 @@ impl VolumeStore {
             Err(error) => return Err(RuntimeError::io("list", &self.volumes)(error)),
         };
         let directories = entries.flatten().filter(|entry| entry.path().is_dir());
-        let mut names: Vec<_> =
-            directories.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        let mut names: Vec<_> = directories
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect();
         names.sort_unstable();
         let users = self.users()?;
-        let volume = |name: String| Ok(self.listed_record(&name)?.map(|record| self.volume(record, &users)));
-        names.into_iter().filter_map(|name| volume(name).transpose()).collect()
+        let volume = |name: String| {
+            Ok(self
+                .listed_record(&name)?
+                .map(|record| self.volume(record, &users)))
+        };
+        names
+            .into_iter()
+            .filter_map(|name| volume(name).transpose())
+            .collect()
     }
 
     fn find(&self, name: &str) -> Result<Volume, RuntimeError> {
         check_name(name)?;
-        let record =
-            self.listed_record(name)?.ok_or_else(|| RuntimeError::NoSuchVolume { name: name.to_owned() })?;
+        let record = self
+            .listed_record(name)?
+            .ok_or_else(|| RuntimeError::NoSuchVolume {
+                name: name.to_owned(),
+            })?;
         Ok(self.volume(record, &self.users()?))
     }
 
@@ -156,7 +191,10 @@ impl VolumeStore {
         // Refuse the removal if any task's record is corrupt, because that task might be using the volume.
         self.task_dirs().try_for_each(|task| task.record().map(drop))?;
         if !volume.users.is_empty() {
-            return Err(RuntimeError::VolumeInUse { name: name.to_owned(), users: volume.users });
+            return Err(RuntimeError::VolumeInUse {
+                name: name.to_owned(),
+                users: volume.users,
+            });
         }
         let dir = self.volumes.join(name);
         fs::rename(&dir, to).map_err(RuntimeError::io("remove", &dir))?;
@@ -172,7 +210,11 @@ impl VolumeStore {
             Err(RuntimeError::Corrupt { reason, .. }) => reason,
             record => return record,
         };
-        Err(RuntimeError::CorruptVolume { name: name.to_owned(), path, reason })
+        Err(RuntimeError::CorruptVolume {
+            name: name.to_owned(),
+            path,
+            reason,
+        })
     }
 
     /// Returns a volume's record. For a corrupt record, returns a substitute that has only the name and
@@ -181,16 +223,29 @@ impl VolumeStore {
         match self.record(name) {
             Err(error @ RuntimeError::CorruptVolume { .. }) => {
                 tracing::error!(%error, "a volume's record is corrupt");
-                let labels = [(CORRUPT_LABEL.to_owned(), error.to_string())].into_iter().collect();
-                let spec = VolumeSpec { name: name.to_owned(), labels, ..VolumeSpec::default() };
-                Ok(Some(VolumeRecord { spec, created_at: Timestamp::ZERO }))
+                let labels = [(CORRUPT_LABEL.to_owned(), error.to_string())]
+                    .into_iter()
+                    .collect();
+                let spec = VolumeSpec {
+                    name: name.to_owned(),
+                    labels,
+                    ..VolumeSpec::default()
+                };
+                Ok(Some(VolumeRecord {
+                    spec,
+                    created_at: Timestamp::ZERO,
+                }))
             }
             record => record,
         }
     }
 
     fn task_dirs(&self) -> impl Iterator<Item = TaskDir> {
-        fs::read_dir(&self.tasks).into_iter().flatten().flatten().map(|entry| TaskDir::new(entry.path()))
+        fs::read_dir(&self.tasks)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| TaskDir::new(entry.path()))
     }
 
     fn volume(&self, record: VolumeRecord, users: &[(PathBuf, String)]) -> Volume {
@@ -233,14 +288,20 @@ fn lock(path: &Path) -> Result<Flock<File>, RuntimeError> {
 
 /// Checks a name against Docker's rule for the names of local volumes.
 fn check_name(name: &str) -> Result<(), RuntimeError> {
-    if mesh_core::object::Volume::is_valid_name(name) {
+    if mesh_model::object::Volume::is_valid_name(name) {
         return Ok(());
     }
-    let begins = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
+    let begins = name
+        .bytes()
+        .next()
+        .is_some_and(|byte| byte.is_ascii_alphanumeric());
     if begins && name.len() == 1 {
         let reason =
             "volume name is too short, names should be at least two alphanumeric characters".to_owned();
-        return Err(RuntimeError::Invalid { field: "volume name", reason });
+        return Err(RuntimeError::Invalid {
+            field: "volume name",
+            reason,
+        });
     }
     let name: String = name.chars().take(64).collect();
     Err(RuntimeError::Invalid {

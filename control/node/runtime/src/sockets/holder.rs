@@ -4,7 +4,7 @@ use std::fmt;
 use std::fs;
 use std::net::SocketAddr;
 
-use mesh_core::port::Protocol;
+use mesh_model::port::Protocol;
 
 use super::{listeners, sockets_of};
 
@@ -45,11 +45,16 @@ impl PortHolder {
 /// Returns the process with the lowest PID that has this socket open.
 fn find_socket_owner(inode: u64) -> Option<PortHolder> {
     let entries = fs::read_dir("/proc").ok()?.flatten();
-    let mut pids: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    let mut pids: Vec<u32> = entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
     pids.sort_unstable();
     let pid = pids.into_iter().find(|pid| sockets_of(*pid).contains(&inode))?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    Some(PortHolder::Process { name: name.trim_end().to_owned(), pid })
+    Some(PortHolder::Process {
+        name: name.trim_end().to_owned(),
+        pid,
+    })
 }
 
 #[cfg(test)]
@@ -64,9 +69,17 @@ mod tests {
         let at = listener.local_addr().unwrap();
         for at in [at, (Ipv4Addr::UNSPECIFIED, at.port()).into()] {
             let found = PortHolder::find(at, Protocol::Tcp).unwrap();
-            assert!(found.to_string().ends_with(&format!("(process {})", std::process::id())), "{found}");
+            assert!(
+                found
+                    .to_string()
+                    .ends_with(&format!("(process {})", std::process::id())),
+                "{found}"
+            );
         }
-        assert_eq!(PortHolder::find(([127, 0, 0, 2], at.port()).into(), Protocol::Tcp), None);
+        assert_eq!(
+            PortHolder::find(([127, 0, 0, 2], at.port()).into(), Protocol::Tcp),
+            None
+        );
         drop(listener);
         assert_eq!(PortHolder::find(at, Protocol::Tcp), None);
     }

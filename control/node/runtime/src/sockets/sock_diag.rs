@@ -3,7 +3,7 @@
 
 use std::io;
 
-use mesh_core::port::Protocol;
+use mesh_model::port::Protocol;
 use netlink_packet_core::{DecodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_core::{NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
@@ -11,9 +11,9 @@ use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROT
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use netlink_sys::{Socket, SocketAddr};
+use procfs::net::TcpState;
 
-use super::Listener;
-use super::proc_net::{self, state};
+use super::{Connection, Listener};
 
 /// The netlink message type that closes a socket (`include/uapi/linux/sock_diag.h`).
 const SOCK_DESTROY: u16 = 21;
@@ -25,31 +25,38 @@ pub fn listeners(protocol: Protocol) -> io::Result<Vec<Listener>> {
     let socket = Socket::new(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
-        socket.send_to(&request(family, protocol, any, NLM_F_DUMP), &SocketAddr::new(0, 0), 0)?;
+        socket.send_to(
+            &request(family, protocol, any, NLM_F_DUMP),
+            &SocketAddr::new(0, 0),
+            0,
+        )?;
         while receive(&socket, protocol, &mut found)? {}
     }
     Ok(found)
 }
 
 /// Looks up a TCP connection by its addresses, without a scan. Returns `None` unless the connection is established.
-pub fn established(wanted: &proc_net::Socket) -> io::Result<Option<InetResponseHeader>> {
+pub fn established(wanted: &Connection) -> io::Result<Option<InetResponseHeader>> {
     let id = SocketId {
-        source_address: wanted.local,
-        source_port: wanted.port,
-        destination_address: wanted.peer,
-        destination_port: wanted.peer_port,
+        source_address: wanted.local.ip(),
+        source_port: wanted.local.port(),
+        destination_address: wanted.peer.ip(),
+        destination_port: wanted.peer.port(),
         interface_id: 0,
         cookie: NO_COOKIE,
     };
     let family = if wanted.local.is_ipv4() { AF_INET } else { AF_INET6 };
+    let found = exchange(&request(family, Protocol::Tcp, id, 0))?;
     // The kernel returns the listener if the connection is gone.
-    Ok(exchange(&request(family, Protocol::Tcp, id, 0))?.filter(|found| found.state == state::ESTABLISHED))
+    Ok(found.filter(|found| found.state == TcpState::Established.to_u8()))
 }
 
 /// Resets a TCP connection at both ends, if it is established. Fails without `CONFIG_INET_DIAG_DESTROY`.
-pub fn destroy(connection: &proc_net::Socket) -> io::Result<()> {
+pub fn destroy(connection: &Connection) -> io::Result<()> {
     // The cookie from the lookup keeps the request from matching the listener.
-    let Some(found) = established(connection)? else { return Ok(()) };
+    let Some(found) = established(connection)? else {
+        return Ok(());
+    };
     let mut bytes = request(found.family, Protocol::Tcp, found.socket_id, NLM_F_ACK);
     NetlinkBuffer::new(&mut bytes).set_message_type(SOCK_DESTROY);
     exchange(&bytes).map(drop)
@@ -59,7 +66,10 @@ pub fn destroy(connection: &proc_net::Socket) -> io::Result<()> {
 fn exchange(request: &[u8]) -> io::Result<Option<InetResponseHeader>> {
     let socket = Socket::new(NETLINK_SOCK_DIAG)?;
     socket.send_to(request, &SocketAddr::new(0, 0), 0)?;
-    match NetlinkMessage::deserialize(&socket.recv_from_full()?.0).map_err(unreadable)?.payload {
+    match NetlinkMessage::deserialize(&socket.recv_from_full()?.0)
+        .map_err(unreadable)?
+        .payload
+    {
         NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => Ok(Some(found.header)),
         NetlinkPayload::Error(error)
             if error.code.is_some()
@@ -80,7 +90,13 @@ fn request(family: u8, protocol: Protocol, socket_id: SocketId, flags: u16) -> V
         // Unconnected UDP sockets are in the CLOSE state.
         Protocol::Udp => (IPPROTO_UDP, StateFlags::CLOSE),
     };
-    let query = InetRequest { family, protocol, extensions: ExtensionFlags::empty(), states, socket_id };
+    let query = InetRequest {
+        family,
+        protocol,
+        extensions: ExtensionFlags::empty(),
+        states,
+        socket_id,
+    };
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | flags;
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(query).into());

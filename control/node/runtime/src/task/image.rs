@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use mesh_core::spec::HealthConfig;
 use mesh_image::Digest;
+use mesh_model::spec::HealthConfig;
 use serde::{Deserialize, Serialize};
 
 /// A resolved image: its ID, layers and configuration.
@@ -59,8 +59,16 @@ impl ImageConfig {
         if command == [""] {
             return (&[], if args.is_empty() { &self.cmd } else { args });
         }
-        let program = if command.is_empty() { &self.entrypoint } else { command };
-        let arguments = if args.is_empty() && command.is_empty() { &self.cmd } else { args };
+        let program = if command.is_empty() {
+            &self.entrypoint
+        } else {
+            command
+        };
+        let arguments = if args.is_empty() && command.is_empty() {
+            &self.cmd
+        } else {
+            args
+        };
         (program, arguments)
     }
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mesh_core::id::ServiceId;
-use mesh_core::spec::{Labels, Mount, MountSource};
-use mesh_core::time::Timestamp;
-use sha2::{Digest, Sha256};
+use mesh_model::data::anonymous_name;
+use mesh_model::id::ServiceId;
+use mesh_model::object::CopyState;
+use mesh_model::spec::{Labels, Mount, MountSource};
+use mesh_model::time::Timestamp;
 
 use super::{Volume, Volumes, disk_usage};
 use crate::blocking::blocking;
@@ -50,7 +51,11 @@ impl TaskLaunch {
                     no_copy: false,
                     subpath: None,
                 };
-                launch.options.mounts.push(Mount { target: target.clone(), read_only: false, source });
+                launch.options.mounts.push(Mount {
+                    target: target.clone(),
+                    read_only: false,
+                    source,
+                });
             }
         }
         let mut own = self.container_labels();
@@ -58,18 +63,57 @@ impl TaskLaunch {
         own.insert(CREATED_LABEL.to_owned(), now.0.to_string());
         for mount in &mut launch.options.mounts {
             // A tmpfs has no data to keep.
-            if let MountSource::Volume { name: name @ None, labels, driver_options, .. } = &mut mount.source
+            if let MountSource::Volume {
+                name: name @ None,
+                labels,
+                driver_options,
+                ..
+            } = &mut mount.source
                 && driver_options.get("type").is_none_or(|kind| kind != "tmpfs")
             {
-                let target = Path::new(&mount.target).components().collect::<PathBuf>().display().to_string();
-                let digest = Sha256::digest(format!("{creator}{target}"));
-                *name = Some(digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat());
+                let target = Path::new(&mount.target)
+                    .components()
+                    .collect::<PathBuf>()
+                    .display()
+                    .to_string();
+                *name = Some(anonymous_name(creator, &target));
                 labels.extend(own.clone());
-                labels
-                    .extend([(ANONYMOUS_LABEL.to_owned(), String::new()), (TARGET_LABEL.to_owned(), target)]);
+                labels.extend([
+                    (ANONYMOUS_LABEL.to_owned(), String::new()),
+                    (TARGET_LABEL.to_owned(), target),
+                ]);
             }
         }
         (launch.options.mounts != self.options.mounts).then_some(launch)
+    }
+}
+
+impl Volume {
+    /// Returns the service, the replica's name and the mount target, if this is the anonymous volume of a task.
+    fn replica(&self) -> Option<(ServiceId, &str, &str)> {
+        let label = |key| self.spec.labels.get(key);
+        let (replica, _) = label(TASK_LABEL)?.rsplit_once('.')?;
+        let target = label(ANONYMOUS_LABEL).and(label(TARGET_LABEL))?;
+        Some((label(SERVICE_LABEL)?.parse().ok()?, replica, target))
+    }
+
+    /// Returns the mount target of an anonymous volume that a service may keep. That is one of a first replica, while it
+    /// is in use or has a stamp.
+    pub(super) fn keepable_target(&self) -> Option<&str> {
+        let (_, replica, target) = self.replica()?;
+        let is_wanted = self.stamp.is_some() || !self.users.is_empty();
+        let is_first = replica.rsplit('.').next() == Some("1");
+        (is_first && is_wanted && self.spec.is_plain()).then_some(target)
+    }
+
+    /// Returns whether this is an anonymous volume that `launch` has not inherited.
+    pub(crate) fn was_created_for(&self, launch: &TaskLaunch) -> bool {
+        self.replica().is_some() && self.spec.labels.get(TASK_LABEL) == Some(&launch.name)
+    }
+
+    /// Returns whether this is the current copy of a volume that the managers have stamped.
+    pub fn is_kept(&self) -> bool {
+        self.stamp.is_some() && self.copy().state != CopyState::Stale
     }
 }
 
@@ -90,22 +134,31 @@ impl Histories {
     /// Selects the anonymous volumes of tasks from `volumes`. Returns `None` if all of them are in use.
     pub fn of(volumes: Vec<Volume>) -> Option<Self> {
         let key = |volume: &Volume| {
-            let label = |key| volume.spec.labels.get(key);
-            let (replica, _) = label(TASK_LABEL)?.rsplit_once('.')?;
-            let target = label(ANONYMOUS_LABEL).and(label(TARGET_LABEL))?;
-            Some((label(SERVICE_LABEL)?.parse().ok()?, replica.to_owned(), target.clone()))
+            let (service, replica, target) = volume.replica()?;
+            Some((service, replica.to_owned(), target.to_owned()))
         };
         let mut histories = BTreeMap::<_, Vec<_>>::new();
-        for (key, volume) in volumes.into_iter().filter_map(|volume| Some((key(&volume)?, volume))) {
+        for (key, volume) in volumes
+            .into_iter()
+            .filter_map(|volume| Some((key(&volume)?, volume)))
+        {
             histories.entry(key).or_default().push(volume);
         }
         for history in histories.values_mut() {
             history.sort_by_key(|volume| {
-                let precise = volume.spec.labels.get(CREATED_LABEL).and_then(|it| it.parse().ok());
+                let precise = volume
+                    .spec
+                    .labels
+                    .get(CREATED_LABEL)
+                    .and_then(|it| it.parse().ok());
                 Reverse(precise.map_or(volume.created_at, Timestamp))
             });
         }
-        histories.values().flatten().any(|volume| volume.users.is_empty()).then_some(Self(histories))
+        histories
+            .values()
+            .flatten()
+            .any(|volume| volume.users.is_empty())
+            .then_some(Self(histories))
     }
 }
 
@@ -132,8 +185,13 @@ impl Pruner {
                     sizes.push(self.size(volume, &known).await?);
                 }
                 expired = surplus(&sizes, limit);
+                expired.retain(|index| !history[*index].is_kept());
             }
-            for volume in expired.into_iter().map(|index| &history[index]).filter(|it| it.users.is_empty()) {
+            for volume in expired
+                .into_iter()
+                .map(|index| &history[index])
+                .filter(|it| it.users.is_empty())
+            {
                 if let Err(error) = volumes.remove(&volume.spec.name).await {
                     tracing::warn!(volume = volume.spec.name, %error, "cannot remove an old anonymous volume");
                 }
@@ -161,8 +219,14 @@ impl Pruner {
 /// crash loop must not displace the one with the data. At most `limit` volumes stay for that reason.
 fn surplus(sizes: &[u64], limit: usize) -> Vec<usize> {
     let is_largest = |index: &usize| sizes[..*index].iter().all(|newer| *newer < sizes[*index]);
-    let kept: Vec<_> = (limit..sizes.len()).rev().filter(is_largest).take(limit).collect();
-    (limit..sizes.len()).filter(|index| !kept.contains(index)).collect()
+    let kept: Vec<_> = (limit..sizes.len())
+        .rev()
+        .filter(is_largest)
+        .take(limit)
+        .collect();
+    (limit..sizes.len())
+        .filter(|index| !kept.contains(index))
+        .collect()
 }
 
 #[cfg(test)]

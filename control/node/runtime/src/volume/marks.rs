@@ -9,9 +9,10 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mesh_core::object::{CopyState, Stamp};
-use mesh_core::spec::{Labels, MountSource};
+use mesh_model::object::{CopyState, Stamp};
+use mesh_model::spec::{Labels, Mount};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::Volume;
 use crate::error::RuntimeError;
@@ -19,7 +20,7 @@ use crate::files::{create_private_dir, remove_file};
 use crate::state_file::{overwrite, read, write_durable};
 use crate::task::TaskLaunch;
 
-pub use mesh_core::label::STALE as STALE_LABEL;
+pub use mesh_model::label::STALE as STALE_LABEL;
 
 /// Time for which a node reports that a user has removed a volume. The managers need only one report.
 const REMOVAL_MEMORY: Duration = Duration::from_hours(30 * 24);
@@ -33,6 +34,27 @@ pub(super) struct Mark {
     /// The attempt number (`VolumeMove::started`) of the move that still uses this copy, or `None` if the move has
     /// ended. Until then, no other node is guaranteed to have a complete copy.
     pub attempt: Option<u64>,
+    /// The directory of the node whose entries a restore is replacing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<PathBuf>,
+}
+
+/// Returns whether `mount` is in `directory`, or lets its task write to it through a parent.
+pub(super) fn overlaps(mount: &Mount, directory: &Path) -> bool {
+    let Some(place) = mount.source.place() else {
+        return false;
+    };
+    Path::new(place).starts_with(directory) || (!mount.read_only && directory.starts_with(place))
+}
+
+/// Returns the name under which a [place](mesh_model::spec::MountSource::place) is marked. A directory has a mark while a
+/// restore replaces its entries.
+pub(super) fn mark_name(place: &str) -> String {
+    if !place.starts_with('/') {
+        return place.to_owned();
+    }
+    let path: PathBuf = Path::new(place).components().collect();
+    format!("_{:x}", Sha256::digest(path.as_os_str().as_encoded_bytes()))
 }
 
 /// A directory of marker files that record which volumes are stale or being moved. All methods block.
@@ -42,6 +64,18 @@ pub struct Marks(PathBuf);
 impl Marks {
     pub(crate) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("stale-volumes"))
+    }
+
+    /// Returns the directory for the snapshots and the locks of the node's directories.
+    pub(super) fn workspace(&self) -> PathBuf {
+        self.0.with_file_name("directories")
+    }
+
+    /// Returns the time at which a move has left the volume `name` behind, which is the age of its data.
+    pub(super) fn left_at(&self, name: &str) -> Option<SystemTime> {
+        self.get(name)
+            .filter(|mark| !mark.set.is_empty() && mark.attempt.is_none())?;
+        self.time(name)
     }
 
     /// Returns the path of a volume's marker file. The `.json` extension keeps temporary files from colliding with the
@@ -75,8 +109,9 @@ impl Marks {
         create_private_dir(&self.0)?;
         let file = self.file(name);
         write_durable(&file, mark).or_else(|error| {
-            let Some(reused) =
-                [file.clone(), file.with_extension("spare")].into_iter().find(|it| it.exists())
+            let Some(reused) = [file.clone(), file.with_extension("spare")]
+                .into_iter()
+                .find(|it| it.exists())
             else {
                 return Err(error);
             };
@@ -116,12 +151,24 @@ impl Marks {
     pub(super) fn removed(&self) -> Vec<(String, Stamp)> {
         let entry = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.strip_suffix(".removed")?.to_owned();
-            if path.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > REMOVAL_MEMORY) {
+            if path
+                .metadata()
+                .ok()?
+                .modified()
+                .ok()?
+                .elapsed()
+                .is_ok_and(|age| age > REMOVAL_MEMORY)
+            {
                 drop(remove_file(&path));
             }
             Some((name, read(&path).ok()??))
         };
-        fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|it| entry(it.path())).collect()
+        fs::read_dir(&self.0)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|it| entry(it.path()))
+            .collect()
     }
 
     /// Durably removes the file that marks a volume as stale or being moved, if the file exists.
@@ -130,25 +177,63 @@ impl Marks {
             return Ok(());
         }
         remove_file(&self.file(name))?;
-        File::open(&self.0).and_then(|dir| dir.sync_all()).map_err(RuntimeError::io("sync", &self.0))
+        File::open(&self.0)
+            .and_then(|dir| dir.sync_all())
+            .map_err(RuntimeError::io("sync", &self.0))
     }
 
     /// Returns a volume's `labels`, with [`STALE_LABEL`] set if the volume is stale or being moved, and removed
     /// otherwise.
     pub(crate) fn label(&self, name: &str, mut labels: Labels) -> Labels {
         labels.remove(STALE_LABEL);
-        let state = self.get(name).map(|mark| if mark.attempt.is_some() { "moving" } else { "stale" });
+        let state = self
+            .get(name)
+            .map(|mark| if mark.attempt.is_some() { "moving" } else { "stale" });
         labels.extend(state.map(|state| (STALE_LABEL.to_owned(), state.to_owned())));
         labels
     }
 
-    /// Fails if the task mounts a volume that is marked as stale or being moved.
+    /// Returns the directories whose restore has not finished.
+    fn restored_directories(&self) -> impl Iterator<Item = PathBuf> {
+        let names = fs::read_dir(&self.0)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name());
+        names.filter_map(|name| {
+            self.get(
+                name.to_str()?
+                    .strip_suffix(".json")
+                    .filter(|it| it.starts_with('_'))?,
+            )?
+            .directory
+        })
+    }
+
+    /// Fails if the task mounts a volume that is marked as stale or being moved, or a directory that is being restored.
     pub(crate) fn check(&self, launch: &TaskLaunch) -> Result<(), RuntimeError> {
-        let mut names = launch.options.mounts.iter().filter_map(|mount| match &mount.source {
-            MountSource::Volume { name, .. } => name.as_ref(),
-            _ => None,
-        });
-        let stale = names.find(|name| self.get(name).is_some());
-        stale.map_or(Ok(()), |name| Err(RuntimeError::StaleVolume { name: name.clone() }))
+        let mounts = &launch.options.mounts;
+        if let Some(name) = mounts
+            .iter()
+            .filter_map(|it| it.source.volume_name())
+            .find(|it| self.get(it).is_some())
+        {
+            return Err(RuntimeError::StaleVolume {
+                name: name.to_owned(),
+            });
+        }
+        if mounts.iter().any(|mount| mount.source.place().is_some())
+            && let Some(path) = self
+                .restored_directories()
+                .find(|path| mounts.iter().any(|it| overlaps(it, path)))
+        {
+            let reason =
+                "its restore has not finished; if it was interrupted, repeat it with --force".to_owned();
+            return Err(RuntimeError::VolumeTransfer {
+                name: path.display().to_string(),
+                reason,
+            });
+        }
+        Ok(())
     }
 }

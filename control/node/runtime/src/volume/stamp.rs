@@ -1,4 +1,4 @@
-//! The identity of a node's copy of a volume with cluster scope. `mesh_core::object::Volume` is the managers' record.
+//! The identity of a node's copy of a volume with cluster scope. `mesh_model::object::Volume` is the managers' record.
 //!
 //! The stamp is a file next to the volume's data directory. Tasks cannot reach it, and it disappears with the data even
 //! if the volume is removed directly through a Docker Engine.
@@ -8,14 +8,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use mesh_core::label::{Parsed, VolumeValues};
-use mesh_core::object::{CopyState, Stamp, StampAction, VolumeCopy, VolumeReport};
-use mesh_core::spec::Labels;
-use mesh_core::time::Timestamp;
+use mesh_model::label::{Parsed, VolumeValues};
+use mesh_model::object::{
+    AnonymousCopy, CopyState, ReportDetails, Stamp, StampAction, VolumeCopy, VolumeReport,
+};
+use mesh_model::spec::Labels;
+use mesh_model::time::Timestamp;
 
-use super::marks::Mark;
+use super::marks::{Mark, Marks};
 use super::transfer::NamedVolume;
-use super::{STALE_LABEL, Volume, VolumeSpec, Volumes};
+use super::{STALE_LABEL, Volume, VolumeSpec, Volumes, WriteWatch};
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::state_file::{read, write_durable};
@@ -35,7 +37,12 @@ pub fn read_stamp(mountpoint: &Path) -> Option<Stamp> {
 
 /// Returns the time of the first call for this volume's `directory`. It stands in on a file system without birth times.
 fn first_seen(directory: &Path) -> io::Result<SystemTime> {
-    File::options().create(true).append(true).open(directory.join("mesh-seen"))?.metadata()?.modified()
+    File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join("mesh-seen"))?
+        .metadata()?
+        .modified()
 }
 
 impl Volume {
@@ -49,14 +56,23 @@ impl Volume {
         };
         let labels = Parsed::<VolumeValues>::from(self.spec.labels.clone());
         let VolumeValues { scope, backup } = *labels.parsed();
-        VolumeCopy { scope, skips_backup: backup == Some(false), ..VolumeCopy::new(state, self.stamp) }
+        VolumeCopy {
+            scope,
+            skips_backup: backup == Some(false),
+            ..VolumeCopy::new(state, self.stamp)
+        }
     }
 
     /// Returns the birth time of the volume's directory. A Docker Engine instead reports the time of the directory's last
     /// change, which every backup advances. Blocking.
     fn born_at(&self) -> Option<Timestamp> {
         let directory = self.mountpoint.parent()?;
-        let created = directory.metadata().ok()?.created().or_else(|_| first_seen(directory)).ok()?;
+        let created = directory
+            .metadata()
+            .ok()?
+            .created()
+            .or_else(|_| first_seen(directory))
+            .ok()?;
         Some(Timestamp::ZERO + created.duration_since(UNIX_EPOCH).ok()?)
     }
 
@@ -69,26 +85,74 @@ impl Volume {
     }
 }
 
-/// Lists the node's named volumes for the managers, including the stamped copies that a user has removed.
-pub async fn report(volumes: &dyn Volumes) -> Result<VolumeReport, RuntimeError> {
-    let mut listed = volumes.list().await?;
-    // A Docker Engine before version 23 does not label anonymous volumes, but gives them 64 hexadecimal digits.
-    listed.retain(|it| {
-        it.stamp.is_some()
-            || it.spec.name.len() != 64
-            || !it.spec.name.bytes().all(|byte| byte.is_ascii_hexdigit())
-    });
+/// Lists the node's named volumes for the managers, including the stamped copies that a user has removed. With `writes`,
+/// the report has its details.
+pub async fn report(volumes: &dyn Volumes, writes: Option<WriteWatch>) -> Result<VolumeReport, RuntimeError> {
+    let listed = volumes.list().await?;
     let marks = volumes.marks().clone();
     blocking(move || {
         let removed = marks.removed().into_iter();
         let removed = removed.map(|(name, stamp)| (name, VolumeCopy::new(CopyState::Removed, Some(stamp))));
-        let present = listed.iter().map(|volume| {
-            let created_at = volume.spec.is_plain().then(|| volume.born_at()).flatten();
-            (volume.spec.name.clone(), VolumeCopy { created_at, ..volume.copy() })
+        // A Docker Engine before version 23 does not label anonymous volumes, but gives them 64 hexadecimal digits.
+        let named = listed.iter().filter(|it| {
+            it.stamp.is_some()
+                || it.spec.name.len() != 64
+                || !it.spec.name.bytes().all(|byte| byte.is_ascii_hexdigit())
         });
-        Ok(VolumeReport { copies: removed.chain(present).collect(), is_outdated: false })
+        let present = named.map(|volume| {
+            let created_at = volume.spec.is_plain().then(|| volume.born_at()).flatten();
+            (
+                volume.spec.name.clone(),
+                VolumeCopy {
+                    created_at,
+                    ..volume.copy()
+                },
+            )
+        });
+        let details = writes.map(|writes| details(&listed, &marks, &writes));
+        Ok(VolumeReport {
+            copies: removed.chain(present).collect(),
+            is_outdated: false,
+            details,
+        })
     })
     .await
+}
+
+fn details(listed: &[Volume], marks: &Marks, writes: &WriteWatch) -> ReportDetails {
+    let (stale, usable): (Vec<_>, Vec<_>) = listed
+        .iter()
+        .partition(|it| it.copy().state != CopyState::Current);
+    let keepable: Vec<_> = usable
+        .into_iter()
+        .filter_map(|it| Some((it, it.keepable_target()?)))
+        .collect();
+    let written = writes.check(
+        &keepable
+            .iter()
+            .map(|(volume, _)| volume.mountpoint.clone())
+            .collect(),
+    );
+    let anonymous = keepable.into_iter().map(|(volume, target)| {
+        let is_written = written.contains(&volume.mountpoint);
+        (
+            volume.spec.name.clone(),
+            AnonymousCopy {
+                target: target.to_owned(),
+                is_written,
+            },
+        )
+    });
+    let left_at = stale.into_iter().filter_map(|Volume { spec, .. }| {
+        Some((
+            spec.name.clone(),
+            Timestamp::ZERO + marks.left_at(&spec.name)?.duration_since(UNIX_EPOCH).ok()?,
+        ))
+    });
+    ReportDetails {
+        anonymous: anonymous.collect(),
+        left_at: left_at.collect(),
+    }
 }
 
 /// The operation before which [`check_stamps`] checks a task's volumes.
@@ -110,14 +174,22 @@ pub async fn check_stamps(
     }
     let listed = volumes.list().await?;
     let is_present = |name: &str, stamp: Stamp| {
-        let copy = listed.iter().find(|volume| volume.spec.name == name).map(Volume::copy);
+        let copy = listed
+            .iter()
+            .find(|volume| volume.spec.name == name)
+            .map(Volume::copy);
         copy.is_some_and(|copy| match stage {
             Stage::Prepare => stamp.generation_of(&copy).is_some(),
             Stage::Start => stamp.admits(&copy),
         })
     };
-    let absent = launch.stamps.iter().find(|(name, stamp)| !is_present(name, **stamp));
-    absent.map_or(Ok(()), |(name, _)| Err(RuntimeError::NoCurrentCopy { name: name.clone() }))
+    let absent = launch
+        .stamps
+        .iter()
+        .find(|(name, stamp)| !is_present(name, **stamp));
+    absent.map_or(Ok(()), |(name, _)| {
+        Err(RuntimeError::NoCurrentCopy { name: name.clone() })
+    })
 }
 
 impl NamedVolume {
@@ -126,14 +198,20 @@ impl NamedVolume {
     pub async fn stamp(self, action: StampAction, stamp: Stamp, labels: Labels) -> Result<(), RuntimeError> {
         let is_due = |volume: Option<&Volume>| {
             let copy = volume.map(Volume::copy);
-            action.is_due(stamp, copy.as_ref()).map_err(|error| self.refuse(error.to_string()))
+            action
+                .is_due(stamp, copy.as_ref())
+                .map_err(|error| self.refuse(error.to_string()))
         };
         let volume = match self.find_any().await? {
             found if !is_due(found.as_ref())? => return Ok(()),
             Some(volume) => volume,
             None => {
                 self.volumes
-                    .create(VolumeSpec { name: self.name.clone(), labels, ..VolumeSpec::default() })
+                    .create(VolumeSpec {
+                        name: self.name.clone(),
+                        labels,
+                        ..VolumeSpec::default()
+                    })
                     .await?
             }
         };

@@ -1,27 +1,27 @@
 //! The node-side operations for moving, backing up and restoring a volume, for both the native and Docker runtimes.
 //!
-//! The leader drives a move (`mesh_manager::volume_mover`). The target node marks its copy as moving when the move
+//! The leader drives a move (`mesh_manager::jobs::volume_mover`). The target marks its copy as moving when the move
 //! starts. The source node marks its copy before the final transfer. Tasks cannot start with a marked copy, so neither
 //! copy can be used until the leader has committed the outcome.
 
 mod backup;
+mod directory;
 mod passes;
 mod restore;
-mod space;
 
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use mesh_archive::space::Space;
 use mesh_archive::volume::{Baseline, apply_changes, write_changes, write_signatures};
-use mesh_core::id::TaskId;
-use mesh_core::object::Stamp;
-use mesh_core::spec::Labels;
+use mesh_model::id::TaskId;
+use mesh_model::object::Stamp;
+use mesh_model::spec::Labels;
 
-pub use self::backup::{backup, remove_leftovers};
+pub use self::backup::{backup, remove_leftover_snapshots, remove_leftovers};
 use self::passes::Pass;
 pub use self::restore::Restored;
-use self::space::Space;
 use super::marks::Mark;
 use super::{CORRUPT_LABEL, STALE_LABEL, Volume, VolumeSpec, Volumes, disk_usage};
 use crate::Runtime;
@@ -43,7 +43,11 @@ pub struct MoveId {
 
 impl MoveId {
     fn mark(&self) -> Mark {
-        Mark { set: self.set.clone(), attempt: Some(self.attempt) }
+        Mark {
+            set: self.set.clone(),
+            attempt: Some(self.attempt),
+            directory: None,
+        }
     }
 
     /// Returns whether this move may overwrite `copy`, which has the mark `mark`.
@@ -53,7 +57,8 @@ impl MoveId {
     }
 }
 
-/// A handle that refers to a volume by name. The volume need not exist.
+/// A handle that refers to a volume by name. The volume need not exist. For a backup or restore, the name can be the
+/// absolute path of a directory instead.
 #[derive(Clone)]
 pub struct NamedVolume {
     pub volumes: Arc<dyn Volumes>,
@@ -63,7 +68,10 @@ pub struct NamedVolume {
 
 impl NamedVolume {
     pub(super) fn refuse(&self, reason: impl Into<String>) -> RuntimeError {
-        RuntimeError::VolumeTransfer { name: self.name.clone(), reason: reason.into() }
+        RuntimeError::VolumeTransfer {
+            name: self.name.clone(),
+            reason: reason.into(),
+        }
     }
 
     fn failed(&self) -> impl Fn(io::Error) -> RuntimeError + use<'_> {
@@ -72,15 +80,23 @@ impl NamedVolume {
 
     /// Returns the volume if it exists, whatever its driver is.
     pub(super) async fn find_any(&self) -> Result<Option<Volume>, RuntimeError> {
-        Ok(self.volumes.list().await?.into_iter().find(|volume| volume.spec.name == self.name))
+        Ok(self
+            .volumes
+            .list()
+            .await?
+            .into_iter()
+            .find(|volume| volume.spec.name == self.name))
     }
 
     /// Returns the volume if it exists. Fails if it is not a plain directory.
     async fn find(&self) -> Result<Option<Volume>, RuntimeError> {
         let found = self.find_any().await?;
-        match found.as_ref().map(|volume| (volume.spec.is_plain(), volume.spec.labels.get(CORRUPT_LABEL))) {
+        match found
+            .as_ref()
+            .map(|volume| (volume.spec.is_plain(), volume.spec.labels.get(CORRUPT_LABEL)))
+        {
             Some((false, _)) => {
-                Err(self.refuse("it has a driver or driver options, so its data is not on the node"))
+                Err(self.refuse("it has a driver or driver options, so mesh cannot read its data"))
             }
             Some((_, Some(corruption))) => Err(self.refuse(corruption)),
             _ => Ok(found),
@@ -89,7 +105,9 @@ impl NamedVolume {
 
     /// Returns the volume. Fails if it does not exist or is not a plain directory.
     pub async fn get(&self) -> Result<Volume, RuntimeError> {
-        self.find().await?.ok_or_else(|| RuntimeError::NoSuchVolume { name: self.name.clone() })
+        self.find().await?.ok_or_else(|| RuntimeError::NoSuchVolume {
+            name: self.name.clone(),
+        })
     }
 
     async fn get_or_create(&self, labels: Labels) -> Result<Volume, RuntimeError> {
@@ -97,7 +115,11 @@ impl NamedVolume {
             Some(volume) => Ok(volume),
             None => {
                 self.volumes
-                    .create(VolumeSpec { name: self.name.clone(), labels, ..VolumeSpec::default() })
+                    .create(VolumeSpec {
+                        name: self.name.clone(),
+                        labels,
+                        ..VolumeSpec::default()
+                    })
                     .await
             }
         }
@@ -125,7 +147,9 @@ impl NamedVolume {
         // Lock the parent of the volume's data directory, because a restore replaces the data directory.
         let dir = volume.mountpoint.with_file_name("");
         blocking(move || {
-            File::open(&dir).and_then(|dir| dir.lock().map(|()| dir)).map_err(RuntimeError::io("lock", &dir))
+            File::open(&dir)
+                .and_then(|dir| dir.lock().map(|()| dir))
+                .map_err(RuntimeError::io("lock", &dir))
         })
         .await
     }
@@ -156,8 +180,11 @@ impl NamedVolume {
         if let Some(external) = self.find_any().await?.filter(|volume| !volume.spec.is_plain()) {
             return Ok((external.spec, 0));
         }
-        let volume =
-            if id.stamp.is_some() { self.get().await? } else { self.get_or_create(Labels::new()).await? };
+        let volume = if id.stamp.is_some() {
+            self.get().await?
+        } else {
+            self.get_or_create(Labels::new()).await?
+        };
         if id.stamp.is_some_and(|stamp| !stamp.is_reached_by(&volume.copy())) {
             return Err(self.refuse("it is not the current copy"));
         }
@@ -177,7 +204,11 @@ impl NamedVolume {
         // List the volume's users only after marking it as moving. A container that starts concurrently then either
         // sees the mark and fails, or appears in this list.
         let mut volume = self.get().await?;
-        if let Some(other) = self.users(&volume).await?.iter().find(|task| !allowed.contains(&task.launch.id))
+        if let Some(other) = self
+            .users(&volume)
+            .await?
+            .iter()
+            .find(|task| !allowed.contains(&task.launch.id))
         {
             return Err(self.refuse(format!("container {} uses it", other.launch.name)));
         }
@@ -196,11 +227,23 @@ impl NamedVolume {
         let source = self.get().await?.mountpoint;
         self.run(move |this| {
             // The source is marked before the final pass. No pass follows that one, so it needs no baseline.
-            let (pass, is_final) =
-                (Pass::begin(&source, None), this.volumes.marks().get(&this.name).is_some());
-            let baseline = if is_final { None } else { Baseline::establish(&source) };
-            write_changes(&source, (&pass.digests, baseline.as_ref()), signatures, &mut changes, progress)
-                .map_err(this.failed())?;
+            let (pass, is_final) = (
+                Pass::begin(&source, None),
+                this.volumes.marks().get(&this.name).is_some(),
+            );
+            let baseline = if is_final {
+                None
+            } else {
+                Baseline::establish(&source)
+            };
+            write_changes(
+                &source,
+                (&pass.digests, baseline.as_ref()),
+                signatures,
+                &mut changes,
+                progress,
+            )
+            .map_err(this.failed())?;
             pass.keep(&source);
             if !source.exists() {
                 return Err(this.refuse("it was removed during the move"));
@@ -224,13 +267,17 @@ impl NamedVolume {
     ) -> Result<(), RuntimeError> {
         let different = || self.refuse("a different volume with this name exists");
         if let Some(copy) = self.find().await.map_err(|_| different())? {
-            if !id.may_overwrite(&copy, &self.volumes.marks().get(&self.name).ok_or_else(different)?) {
+            if !id.may_overwrite(
+                &copy,
+                &self.volumes.marks().get(&self.name).ok_or_else(different)?,
+            ) {
                 return Err(self
                     .refuse("an unrelated stale volume has this name; remove it with `meshctl volume rm`"));
             }
         } else {
             let mark = id.mark();
-            self.run(move |this| this.volumes.marks().set(&this.name, &mark)).await?;
+            self.run(move |this| this.volumes.marks().set(&this.name, &mark))
+                .await?;
         }
         spec.labels.remove(CORRUPT_LABEL);
         let volume = self.volumes.create(spec).await?;
@@ -240,7 +287,9 @@ impl NamedVolume {
         let pass = Pass::begin(&target, Some(id.clone()));
         // Require the margin only in the first pass, so that it cannot fail a move whose task has been stopped.
         let (digests, keeps_margin) = (Arc::clone(&pass.digests), !pass.is_repeated);
-        let mut shortage = self.run(move |this| this.claim(&id, &volume, size, keeps_margin)).await?;
+        let mut shortage = self
+            .run(move |this| this.claim(&id, &volume, size, keeps_margin))
+            .await?;
         if shortage.is_none() {
             let sign = self.run(move |this| {
                 write_signatures(&signed, &digests, &mut signatures)
@@ -269,7 +318,7 @@ impl NamedVolume {
     }
 
     /// Marks this node's copy of the volume as belonging to the move `id`. Returns `Some` with an error message if the
-    /// disk has no space for `size` bytes (see [`Space::shortage`]). Fails unless the copy is already marked for the
+    /// disk has no space for `size` bytes (see [`Space::check`]). Fails unless the copy is already marked for the
     /// same volume set.
     fn claim(
         &self,
@@ -280,18 +329,31 @@ impl NamedVolume {
     ) -> Result<Option<String>, RuntimeError> {
         // Check the mark again now that the volume is locked. This request may come from a previous leader, and the
         // move may have ended in the meantime.
-        if self.volumes.marks().get(&self.name).is_none_or(|mark| !id.may_overwrite(copy, &mark)) {
+        if self
+            .volumes
+            .marks()
+            .get(&self.name)
+            .is_none_or(|mark| !id.may_overwrite(copy, &mark))
+        {
             return Err(self.refuse("the move has ended"));
         }
         self.volumes.marks().set(&self.name, &id.mark())?;
         self.volumes.marks().reserve(&self.name)?;
         if let Some(stamp) = id.stamp {
-            copy.write_stamp(Stamp { generation: 0, ..stamp })?;
+            copy.write_stamp(Stamp {
+                generation: 0,
+                ..stamp
+            })?;
         }
         let target = &copy.mountpoint;
         let mut space = Space::of(target).map_err(self.failed())?;
         space.free = space.free.saturating_add(disk_usage(target));
-        Ok(space.shortage(size, keeps_margin))
+        let space = if keeps_margin {
+            space
+        } else {
+            space.without_reserve()
+        };
+        Ok(space.check(size).err().map(|shortage| shortage.to_string()))
     }
 
     /// Ends the move `id` on this node. If `is_current` is set, this node's copy holds the current data and becomes
@@ -310,12 +372,18 @@ impl NamedVolume {
             }
             match marks.get(&this.name) {
                 Some(mark) if mark != id.mark() => Ok(()),
-                Some(mark) if !is_current && volume.is_some() => {
-                    marks.set(&this.name, &Mark { attempt: None, ..mark })
-                }
+                Some(mark) if !is_current && volume.is_some() => marks.set(
+                    &this.name,
+                    &Mark {
+                        attempt: None,
+                        ..mark
+                    },
+                ),
                 Some(_) => {
                     // The mark goes last, so that a repeated call completes an interrupted one.
-                    volume.zip(id.stamp).map_or(Ok(()), |(volume, stamp)| volume.write_stamp(stamp))?;
+                    volume
+                        .zip(id.stamp)
+                        .map_or(Ok(()), |(volume, stamp)| volume.write_stamp(stamp))?;
                     marks.clear(&this.name)?;
                     // Only a later move needs the spare file, and that move tries again.
                     drop(marks.reserve(&this.name));

@@ -1,7 +1,7 @@
 //! Running commands in tasks, and reading task logs.
 
 use futures_util::StreamExt;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::exec::{ExecCommand, TerminalSize};
@@ -23,9 +23,15 @@ async fn stdin_stdout_and_exit_status_of_exec_command_are_relayed() {
     let (code, _) = exec(&runtime, launch.id, "/bin/whoami get -q http://127.0.0.1:1/").await;
     assert_eq!(code, 1);
     let (code, text) = exec(&runtime, launch.id, "nothing").await;
-    assert!(matches!(code, 126 | 127) && text.contains("executable file not found"), "{code} {text}");
+    assert!(
+        matches!(code, 126 | 127) && text.contains("executable file not found"),
+        "{code} {text}"
+    );
 
-    let options = ExecCommand { input: true, ..ExecCommand::default() };
+    let options = ExecCommand {
+        input: true,
+        ..ExecCommand::default()
+    };
     let mut session = start(&runtime, launch.id, "/.mesh/gate copy", options).await;
     let mut input = session.input.take().expect("input");
     // The input is larger than the stream buffers, so the test must write it while reading the output to avoid a
@@ -37,7 +43,9 @@ async fn stdin_stdout_and_exit_status_of_exec_command_are_relayed() {
     });
     assert!(result == (0, long), "{} {}", result.0, result.1.len());
 
-    let ended = runtime.exec(&mesh_core::id::TaskId::from_bits(99), &ExecCommand::default()).await;
+    let ended = runtime
+        .exec(&mesh_model::id::TaskId::from_bits(99), &ExecCommand::default())
+        .await;
     assert!(matches!(ended.err(), Some(RuntimeError::NoSuchTask { .. })));
     runtime.remove(&launch.id).await.expect("remove");
     assert_eq!(node.leftovers(), Vec::<String>::new());
@@ -49,23 +57,50 @@ async fn closing_the_terminal_ends_the_exec_command() {
     let runtime = node.open().await;
     let launch = launch(41);
     running(&runtime, &launch).await;
-    let terminal = Some(TerminalSize { rows: 24, columns: 80 });
-    let options = ExecCommand { terminal, input: true, ..ExecCommand::default() };
+    let terminal = Some(TerminalSize {
+        rows: 24,
+        columns: 80,
+    });
+    let options = ExecCommand {
+        terminal,
+        input: true,
+        ..ExecCommand::default()
+    };
     let mut session = start(&runtime, launch.id, "/.mesh/gate copy", options).await;
-    session.input.as_mut().expect("input").write_all(b"hello\n").await.expect("write");
-    let (stream, echo) = session.output.next().await.expect("the terminal echoes the input").expect("output");
-    assert!(stream == OutputStream::Stdout && echo.starts_with(b"hello"), "{echo:?}");
+    session
+        .input
+        .as_mut()
+        .expect("input")
+        .write_all(b"hello\n")
+        .await
+        .expect("write");
+    let (stream, echo) = session
+        .output
+        .next()
+        .await
+        .expect("the terminal echoes the input")
+        .expect("output");
+    assert!(
+        stream == OutputStream::Stdout && echo.starts_with(b"hello"),
+        "{echo:?}"
+    );
     drop(session.output);
-    let code = timeout(TEST_TIMEOUT, session.exit).await.expect("in time").expect("status");
+    let code = timeout(TEST_TIMEOUT, session.exit)
+        .await
+        .expect("in time")
+        .expect("status");
     assert_eq!(code, 128 + nix::libc::SIGHUP);
     runtime.remove(&launch.id).await.expect("remove");
 }
 
-async fn log(runtime: &impl Runtime, task: mesh_core::id::TaskId, query: LogQuery) -> Vec<LogRecord> {
+async fn log(runtime: &impl Runtime, task: mesh_model::id::TaskId, query: LogQuery) -> Vec<LogRecord> {
     let records = runtime.logs(&task, query).await.expect("log");
-    timeout(TEST_TIMEOUT, records.map(|record| record.expect("record")).collect())
-        .await
-        .expect("the log stream ends in time")
+    timeout(
+        TEST_TIMEOUT,
+        records.map(|record| record.expect("record")).collect(),
+    )
+    .await
+    .expect("the log stream ends in time")
 }
 
 #[tokio::test]
@@ -79,8 +114,15 @@ async fn logs_are_readable_before_and_after_task_is_removed() {
     runtime.start(&launch.id).await.expect("start");
     let all = LogQuery::default();
     let followed = log(&runtime, launch.id, LogQuery { follow: true, ..all }).await;
-    let text = followed.iter().map(|record| &record.text[..]).collect::<Vec<_>>().concat();
-    assert!(text.starts_with(b"whoami: listening on tcp [::]:80"), "{followed:?}");
+    let text = followed
+        .iter()
+        .map(|record| &record.text[..])
+        .collect::<Vec<_>>()
+        .concat();
+    assert!(
+        text.starts_with(b"whoami: listening on tcp [::]:80"),
+        "{followed:?}"
+    );
     assert_eq!(next_exit(&mut events).await, (launch.id, 3));
 
     assert_eq!(log(&runtime, launch.id, all).await, followed);
@@ -90,11 +132,26 @@ async fn logs_are_readable_before_and_after_task_is_removed() {
         "following returns each line once"
     );
     let last = followed.last().expect("a record");
-    assert_eq!(log(&runtime, launch.id, LogQuery { tail: Some(1), ..all }).await, std::slice::from_ref(last));
-    assert!(log(&runtime, launch.id, LogQuery { tail: Some(0), ..all }).await.is_empty());
+    assert_eq!(
+        log(&runtime, launch.id, LogQuery { tail: Some(1), ..all }).await,
+        std::slice::from_ref(last)
+    );
+    assert!(
+        log(&runtime, launch.id, LogQuery { tail: Some(0), ..all })
+            .await
+            .is_empty()
+    );
     let later = Timestamp(last.time.0 + 1);
-    assert!(log(&runtime, launch.id, LogQuery { since: later, ..all }).await.is_empty());
-    let first = LogQuery { until: Some(followed[0].time), tail: Some(9), ..all };
+    assert!(
+        log(&runtime, launch.id, LogQuery { since: later, ..all })
+            .await
+            .is_empty()
+    );
+    let first = LogQuery {
+        until: Some(followed[0].time),
+        tail: Some(9),
+        ..all
+    };
     assert_eq!(log(&runtime, launch.id, first).await, followed[..1]);
 
     runtime.remove(&launch.id).await.expect("remove");
@@ -122,7 +179,18 @@ async fn logs_are_complete_during_container_removal() {
     assert!(!expected.is_empty());
     let read_until_removed = async |follow| {
         while !runtime.list().await.is_empty() {
-            assert_eq!(log(&runtime, launch.id, LogQuery { follow, ..LogQuery::default() }).await, expected);
+            assert_eq!(
+                log(
+                    &runtime,
+                    launch.id,
+                    LogQuery {
+                        follow,
+                        ..LogQuery::default()
+                    }
+                )
+                .await,
+                expected
+            );
         }
     };
     let remove = async { runtime.remove(&launch.id).await.expect("remove") };

@@ -42,7 +42,9 @@ async fn restarted_daemon_adopts_tasks_and_removes_orphans() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, removed).await.expect("the orphaned container is removed in time");
+    timeout(TEST_TIMEOUT, removed)
+        .await
+        .expect("the orphaned container is removed in time");
     assert!(names().contains(&held.name), "{}", names());
     second.start(&held.id).await.expect("start");
     wait_serving(&second, held.id).await;
@@ -91,7 +93,10 @@ async fn task_exit_is_reported_after_engine_restarts_without_live_restore() {
     node.engine.crash();
     node.engine.restart();
     assert_eq!(next_exit(&mut events).await.0, serving.id);
-    let error = runtime.start(&held.id).await.expect_err("the engine killed the waiting container");
+    let error = runtime
+        .start(&held.id)
+        .await
+        .expect_err("the engine killed the waiting container");
     assert_eq!(error.origin(), Origin::Node, "{error}");
     running(&runtime, &next_one).await;
     for launch in [serving, held, next_one] {
@@ -115,10 +120,16 @@ async fn engine_restart_is_distinguished_from_own_exit() {
             kill(Pid::from_raw(pid.cast_signed()), SIGTERM).expect("signal");
         }
         let mut seen = Vec::new();
-        while !seen.contains(&RuntimeEvent::Exited { task: task.id, code: 0 }) {
+        while !seen.contains(&RuntimeEvent::Exited {
+            task: task.id,
+            code: 0,
+        }) {
             seen.push(next(&mut events).await);
         }
-        assert_eq!(seen.contains(&RuntimeEvent::Interrupted { task: task.id }), is_restarted);
+        assert_eq!(
+            seen.contains(&RuntimeEvent::Interrupted { task: task.id }),
+            is_restarted
+        );
         runtime.remove(&task.id).await.expect("remove");
     }
 }
@@ -141,7 +152,9 @@ async fn exit_status_survives_engine_outage() {
     let (task, code) = next_exit(&mut events).await;
     // Docker 26 itself loses the status if containerd was down too, and records 255.
     let container = node.engine.docker(&["ps", "--all", "--quiet"]);
-    let recorded = node.engine.docker(&["inspect", "--format", "{{.State.ExitCode}}", &container]);
+    let recorded = node
+        .engine
+        .docker(&["inspect", "--format", "{{.State.ExitCode}}", &container]);
     assert_eq!((task, code.to_string()), (job.id, recorded));
     assert!(matches!(code, 0 | 255), "{code}");
     runtime.remove(&job.id).await.expect("remove");

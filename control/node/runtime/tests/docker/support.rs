@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mesh_core::id::TaskId;
-use mesh_core::port::Port;
+use mesh_model::id::TaskId;
+use mesh_model::port::Port;
 use mesh_runtime::Runtime;
 use mesh_runtime::docker::{DockerConfig, DockerRuntime};
 use mesh_runtime::exec::{ExecCommand, ExecSession};
@@ -56,12 +56,25 @@ impl Node {
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
         let own = self.dir.display().to_string();
-        leftovers.extend(mounts.lines().filter(|line| line.contains(&own)).map(str::to_owned));
+        leftovers.extend(
+            mounts
+                .lines()
+                .filter(|line| line.contains(&own))
+                .map(str::to_owned),
+        );
         let label = format!("label=mesh.data-dir={}", self.config.data_dir.display());
-        leftovers.extend(self.engine.docker(&["ps", "-aq", "--filter", &label]).lines().map(str::to_owned));
+        leftovers.extend(
+            self.engine
+                .docker(&["ps", "-aq", "--filter", &label])
+                .lines()
+                .map(str::to_owned),
+        );
         let volumes = self.engine.docker(&["volume", "ls", "-q"]);
         leftovers.extend(
-            volumes.lines().filter(|name| name.starts_with(&self.config.volume_prefix)).map(str::to_owned),
+            volumes
+                .lines()
+                .filter(|name| name.starts_with(&self.config.volume_prefix))
+                .map(str::to_owned),
         );
         leftovers
     }
@@ -69,7 +82,11 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        for file in fs::read_dir(self.config.run_dir.join("netns")).into_iter().flatten().flatten() {
+        for file in fs::read_dir(self.config.run_dir.join("netns"))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let _gone = nix::mount::umount2(&file.path(), nix::mount::MntFlags::MNT_DETACH);
         }
     }
@@ -89,14 +106,14 @@ pub fn launch(bits: u128) -> TaskLaunch {
         address: None,
         dir: None,
         user: None,
-        resources: mesh_core::spec::Resources::default(),
+        resources: mesh_model::spec::Resources::default(),
         stop_signal: None,
         stop_grace_period: Duration::from_secs(10),
         read_only: false,
-        health: mesh_core::spec::HealthConfig::default(),
+        health: mesh_model::spec::HealthConfig::default(),
         resolv_conf: vec!["nameserver 169.254.53.53".to_owned()],
         hosts: vec!["10.0.0.9\tdb".to_owned()],
-        options: mesh_core::spec::ContainerOptions::default(),
+        options: mesh_model::spec::ContainerOptions::default(),
         networks: Vec::new(),
         host_ports: Vec::new(),
         standalone: None,
@@ -116,13 +133,23 @@ pub async fn running(runtime: &DockerRuntime, launch: &TaskLaunch) -> u32 {
 
 /// Polls the task's `/healthz` endpoint until the check passes.
 pub async fn wait_serving(runtime: &DockerRuntime, task: TaskId) {
-    let probe = Probe::Http { port: Port::new(80).expect("port"), path: "/healthz".to_owned() };
+    let probe = Probe::Http {
+        port: Port::new(80).expect("port"),
+        path: "/healthz".to_owned(),
+    };
     let serving = async {
-        while !runtime.probe(&task, &probe, TEST_TIMEOUT).await.expect("probe").healthy {
+        while !runtime
+            .probe(&task, &probe, TEST_TIMEOUT)
+            .await
+            .expect("probe")
+            .is_healthy()
+        {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, serving).await.expect("the task serves HTTP in time");
+    timeout(TEST_TIMEOUT, serving)
+        .await
+        .expect("the task serves HTTP in time");
 }
 
 pub fn words(text: &str) -> Vec<String> {
@@ -131,7 +158,16 @@ pub fn words(text: &str) -> Vec<String> {
 
 /// Starts the space-separated command `line` in a task, with the other settings from `options`.
 pub async fn start(runtime: &DockerRuntime, task: TaskId, line: &str, options: ExecCommand) -> ExecSession {
-    runtime.exec(&task, &ExecCommand { argv: words(line), ..options }).await.expect("exec")
+    runtime
+        .exec(
+            &task,
+            &ExecCommand {
+                argv: words(line),
+                ..options
+            },
+        )
+        .await
+        .expect("exec")
 }
 
 /// Runs a command in a task, and returns its exit status and output.
@@ -141,10 +177,17 @@ pub async fn exec(runtime: &DockerRuntime, task: TaskId, line: &str) -> (i32, St
 
 /// Waits for a command to exit, and returns its exit status and output.
 pub async fn finish(session: ExecSession) -> (i32, String) {
-    let output = session.output.map(|piece| piece.expect("output").1).collect::<Vec<_>>();
-    let (output, code) =
-        timeout(TEST_TIMEOUT, async { tokio::join!(output, session.exit) }).await.expect("in time");
-    (code.expect("exit status"), String::from_utf8(output.concat()).expect("text"))
+    let output = session
+        .output
+        .map(|piece| piece.expect("output").1)
+        .collect::<Vec<_>>();
+    let (output, code) = timeout(TEST_TIMEOUT, async { tokio::join!(output, session.exit) })
+        .await
+        .expect("in time");
+    (
+        code.expect("exit status"),
+        String::from_utf8(output.concat()).expect("text"),
+    )
 }
 
 /// Returns a path through which the host can access `path` in the file system of the process `pid`.
@@ -154,11 +197,17 @@ pub fn inside(pid: u32, path: &str) -> PathBuf {
 
 pub async fn state(runtime: &DockerRuntime, task: TaskId) -> Option<RunState> {
     let found = runtime.list().await;
-    found.into_iter().find(|found| found.launch.id == task).map(|found| found.state)
+    found
+        .into_iter()
+        .find(|found| found.launch.id == task)
+        .map(|found| found.state)
 }
 
 pub async fn next(events: &mut mpsc::Receiver<RuntimeEvent>) -> RuntimeEvent {
-    timeout(TEST_TIMEOUT, events.recv()).await.expect("an event in time").expect("an event")
+    timeout(TEST_TIMEOUT, events.recv())
+        .await
+        .expect("an event in time")
+        .expect("an event")
 }
 
 /// Waits for the next `Exited` event, and returns its task and exit status. Skips other events.

@@ -23,11 +23,18 @@ async fn attach_and_start(runtime: &NativeRuntime, launch: &TaskLaunch) -> Attac
 async fn converse(attachment: Attachment, input: &[u8]) -> [String; 2] {
     let mut writer = attachment.input.expect("input");
     let send = async move { writer.write_all(input).await.expect("write") };
-    let receive = attachment.output.map(|piece| piece.expect("output")).collect::<Vec<_>>();
-    let ((), pieces) = timeout(TEST_TIMEOUT, async { tokio::join!(send, receive) }).await.expect("in time");
+    let receive = attachment
+        .output
+        .map(|piece| piece.expect("output"))
+        .collect::<Vec<_>>();
+    let ((), pieces) = timeout(TEST_TIMEOUT, async { tokio::join!(send, receive) })
+        .await
+        .expect("in time");
     [OutputStream::Stdout, OutputStream::Stderr].map(|wanted| {
-        let bytes =
-            pieces.iter().filter(|(stream, _)| *stream == wanted).flat_map(|(_, bytes)| bytes.to_vec());
+        let bytes = pieces
+            .iter()
+            .filter(|(stream, _)| *stream == wanted)
+            .flat_map(|(_, bytes)| bytes.to_vec());
         String::from_utf8(bytes.collect()).expect("text")
     })
 }
@@ -45,7 +52,12 @@ fn client_that_attaches_before_task_starts_can_use_stdin_stdout_and_stderr() {
         let launch = interactive(node, "echo first >&2; cat").await;
         let input = "line\n".repeat(200_000);
         let output = converse(attach_and_start(&runtime, &launch).await, input.as_bytes()).await;
-        assert!(output == [input, "first\n".to_owned()], "{} bytes, {:?}", output[0].len(), output[1]);
+        assert!(
+            output == [input, "first\n".to_owned()],
+            "{} bytes, {:?}",
+            output[0].len(),
+            output[1]
+        );
     });
 }
 
@@ -56,8 +68,17 @@ fn attached_terminal_can_be_resized_after_daemon_is_restarted() {
         launch.options.tty = true;
         drop(attach_and_start(&node.open().await, &launch).await);
         let runtime = node.open().await;
-        let resize = runtime.attach(&launch.id).await.expect("attach").resize.expect("a terminal");
-        resize(TerminalSize { rows: 50, columns: 132 }).expect("resize");
+        let resize = runtime
+            .attach(&launch.id)
+            .await
+            .expect("attach")
+            .resize
+            .expect("a terminal");
+        resize(TerminalSize {
+            rows: 50,
+            columns: 132,
+        })
+        .expect("resize");
         let [output, _] = converse(runtime.attach(&launch.id).await.expect("attach"), b"go\n").await;
         assert_eq!(output, "go\r\n50 132\r\n/dev/pts/0\r\nxterm\r\n");
     });
@@ -71,8 +92,19 @@ fn task_can_be_stopped_while_attached_client_is_not_reading_output() {
         let mut launch = interactive(node, "yes").await;
         launch.stop_grace_period = std::time::Duration::from_millis(500);
         let mut attachment = attach_and_start(&runtime, &launch).await;
-        attachment.output.next().await.expect("the task writes").expect("output");
+        attachment
+            .output
+            .next()
+            .await
+            .expect("the task writes")
+            .expect("output");
         assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(137));
-        assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 137 });
+        assert_eq!(
+            next(&mut events).await,
+            RuntimeEvent::Exited {
+                task: launch.id,
+                code: 137
+            }
+        );
     });
 }

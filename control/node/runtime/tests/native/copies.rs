@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, symlink};
 
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use mesh_runtime::Runtime;
 use mesh_runtime::copy::{CopyFailure, CopyTarget};
 use mesh_runtime::error::RuntimeError;
@@ -23,7 +23,9 @@ fn archive(name: &str, content: &str) -> Vec<u8> {
     header.set_uid(7);
     header.set_gid(7);
     header.set_mtime(1);
-    builder.append_data(&mut header, name, content.as_bytes()).expect("append");
+    builder
+        .append_data(&mut header, name, content.as_bytes())
+        .expect("append");
     builder.into_inner().expect("archive")
 }
 
@@ -34,7 +36,10 @@ async fn put(
     as_user: bool,
     archive: Vec<u8>,
 ) -> Result<(), RuntimeError> {
-    let target = CopyTarget { directory: directory.to_owned(), as_user };
+    let target = CopyTarget {
+        directory: directory.to_owned(),
+        as_user,
+    };
     let (sender, receiver) = channel();
     let sending = async {
         sender.send(archive.into()).await;
@@ -48,7 +53,12 @@ async fn text(archive: Receiver) -> String {
     let read = tokio::task::spawn_blocking(move || {
         let (mut archive, mut text) = (Archive::new(archive), String::new());
         let mut entries = archive.entries().expect("an archive");
-        entries.next().expect("an entry").expect("a complete entry").read_to_string(&mut text).expect("text");
+        entries
+            .next()
+            .expect("an entry")
+            .expect("a complete entry")
+            .read_to_string(&mut text)
+            .expect("text");
         text
     });
     read.await.expect("joined")
@@ -63,12 +73,19 @@ fn files_are_copied_to_and_from_container_but_paths_cannot_escape_it() {
         let pid = running(node, &runtime, &launch).await;
         let (task, root) = (launch.id, format!("/proc/{pid}/root"));
         fs::create_dir(format!("{root}/srv")).expect("directory");
-        put(&runtime, task, "/srv", false, archive("note", "kept")).await.expect("put");
-        put(&runtime, task, "/srv/", true, archive("own", "own")).await.expect("put");
+        put(&runtime, task, "/srv", false, archive("note", "kept"))
+            .await
+            .expect("put");
+        put(&runtime, task, "/srv/", true, archive("own", "own"))
+            .await
+            .expect("put");
         let owner = |name: &str| fs::metadata(format!("{root}/srv/{name}")).expect("file").uid();
         assert_eq!((owner("note"), owner("own")), (7, 65534));
         let (found, copied) = runtime.copy_from(&task, "/srv/note").await.expect("get");
-        assert_eq!((found.name.as_str(), found.size, found.mode), ("note", 4, 0o100_640));
+        assert_eq!(
+            (found.name.as_str(), found.size, found.mode),
+            ("note", 4, 0o100_640)
+        );
         assert_eq!(text(copied).await, "kept");
 
         // Create a file on the host, to check that symbolic links in the container cannot be used to reach it.
@@ -93,13 +110,24 @@ fn files_are_copied_to_and_from_container_but_paths_cannot_escape_it() {
             .await
             .expect_err("the link does not lead out of the task");
         assert!(
-            refused.to_string().starts_with("Could not find the file /srv/out in container"),
+            refused
+                .to_string()
+                .starts_with("Could not find the file /srv/out in container"),
             "{refused}"
         );
         let refused = put(&runtime, task, "/srv/note", false, archive("x", "x"))
             .await
             .expect_err("the destination is not a directory");
-        assert!(matches!(refused, RuntimeError::Copy { failure: CopyFailure::Refused, .. }), "{refused}");
+        assert!(
+            matches!(
+                refused,
+                RuntimeError::Copy {
+                    failure: CopyFailure::Refused,
+                    ..
+                }
+            ),
+            "{refused}"
+        );
         runtime.remove(&task).await.expect("remove");
         let gone = runtime.stat(&task, "/").await.expect_err("the task was removed");
         assert!(matches!(gone, RuntimeError::NoSuchTask { .. }));
@@ -117,11 +145,25 @@ fn resource_usage_is_reported_for_task_without_limits() {
             node.send_request(launch.id, "GET / HTTP/1.1\r\nHost: web\r\n");
         }
         let after = runtime.usage(&launch.id).await.expect("usage");
-        assert!(after.cpu.total > before.cpu.total && after.cpu.node > before.cpu.node, "{after:?}");
-        assert!(after.memory.bytes > 0 && after.memory.limit > after.memory.bytes, "{:?}", after.memory);
-        assert!(after.pids.current > 0 && after.pids.limit.is_some(), "{:?}", after.pids);
+        assert!(
+            after.cpu.total > before.cpu.total && after.cpu.node > before.cpu.node,
+            "{after:?}"
+        );
+        assert!(
+            after.memory.bytes > 0 && after.memory.limit > after.memory.bytes,
+            "{:?}",
+            after.memory
+        );
+        assert!(
+            after.pids.current > 0 && after.pids.limit.is_some(),
+            "{:?}",
+            after.pids
+        );
         assert_eq!(after.pids.limit, mesh_runtime::task::default_pids_limit());
-        let processes = runtime.processes(&launch.id, "-o pid,args").await.expect("processes");
+        let processes = runtime
+            .processes(&launch.id, "-o pid,args")
+            .await
+            .expect("processes");
         assert_eq!(processes.rows[0][0], pid.to_string());
         runtime.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());

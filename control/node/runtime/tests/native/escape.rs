@@ -48,15 +48,27 @@ fn results(output: &str) -> BTreeMap<String, bool> {
 async fn build_image(node: &Node, name: &str) -> std::path::PathBuf {
     let program = node.dir.join(name);
     let source = format!("{}/tests/native/{name}.c", env!("CARGO_MANIFEST_DIR"));
-    let built = Command::new("gcc").arg("-static").arg("-o").arg(&program).arg(source).status();
+    let built = Command::new("gcc")
+        .arg("-static")
+        .arg("-o")
+        .arg(&program)
+        .arg(source)
+        .status();
     assert!(built.expect("gcc").success());
     let mut archive = tar::Builder::new(Vec::new());
     archive.append_path_with_name(&program, name).expect("program");
     archive.append_dir("tmp", &node.dir).expect("directory");
     let changes = vec![format!("ENTRYPOINT [\"/{name}\"]")];
-    let import = Import { reference: Some(format!("{name}:1")), changes, message: String::new() };
+    let import = Import {
+        reference: Some(format!("{name}:1")),
+        changes,
+        message: String::new(),
+    };
     let images = NativeImages::new(node.config.clone());
-    images.import(stream_archive(archive.into_inner().expect("archive")), import).await.expect("import");
+    images
+        .import(stream_archive(archive.into_inner().expect("archive")), import)
+        .await
+        .expect("import");
     program
 }
 
@@ -67,15 +79,21 @@ fn sandbox_blocks_all_escape_attempts() {
         let host_file = node.dir.join("host-file");
         fs::write(&host_file, "of the host").expect("file");
         let words = [std::process::id().to_string(), host_file.display().to_string()];
-        let unconfined =
-            Command::new("unshare").args(["-m", "-n", "-u", "-i"]).arg(&program).args(&words).output();
+        let unconfined = Command::new("unshare")
+            .args(["-m", "-n", "-u", "-i"])
+            .arg(&program)
+            .args(&words)
+            .output();
         let unconfined = results(&String::from_utf8(unconfined.expect("unshare").stdout).expect("text"));
 
         let runtime = node.open().await;
         let mut launch = launch(60);
         (launch.image, launch.args) = ("escape:1".to_owned(), words.to_vec());
         let task = results(&run_to_end(&runtime, &launch).await);
-        assert!(task.keys().eq(unconfined.keys()), "both runs make the same attempts: {task:?}");
+        assert!(
+            task.keys().eq(unconfined.keys()),
+            "both runs make the same attempts: {task:?}"
+        );
         let permitted: Vec<_> = task.iter().filter(|(_, permitted)| **permitted).collect();
         assert!(permitted.is_empty(), "{permitted:?}");
         let successes = unconfined.values().filter(|permitted| **permitted).count();
@@ -99,23 +117,49 @@ fn exec_race_reads_no_canary(capability_add: &[&str]) {
         (launch.image, launch.dir) = ("race:1".to_owned(), Some("/app".to_owned()));
         launch.args = vec!["attack".to_owned(), node.dir.display().to_string()];
         launch.options.capability_add = capability_add.iter().map(|name| (*name).to_owned()).collect();
-        launch.health.test = mesh_core::spec::HealthTest::Exec(vec!["/race".to_owned()]);
+        launch.health.test = mesh_model::spec::HealthTest::Exec(vec!["/race".to_owned()]);
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
-        let log = runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await;
+        let log = runtime
+            .logs(
+                &launch.id,
+                LogQuery {
+                    follow: true,
+                    ..LogQuery::default()
+                },
+            )
+            .await;
         let mut log = log.expect("log").map(|record| record.expect("record").text);
         let check = Probe::Exec(vec!["/race".to_owned(), "check".to_owned()]);
         for attempt in 0..50 {
-            assert_eq!(timeout(TEST_TIMEOUT, log.next()).await.expect("in time").expect("a line"), "armed\n");
+            assert_eq!(
+                timeout(TEST_TIMEOUT, log.next())
+                    .await
+                    .expect("in time")
+                    .expect("a line"),
+                "armed\n"
+            );
             let attack = async {
-                let line = timeout(TEST_TIMEOUT, log.next()).await.expect("in time").expect("a line");
+                let line = timeout(TEST_TIMEOUT, log.next())
+                    .await
+                    .expect("in time")
+                    .expect("a line");
                 let (_, output) = exec(&runtime, launch.id, &["/race", "read"]).await;
-                assert!(!output.contains("CANARY"), "attempt {attempt} escaped through an exec");
+                assert!(
+                    !output.contains("CANARY"),
+                    "attempt {attempt} escaped through an exec"
+                );
                 assert_eq!(line, "caught\n", "attempt {attempt}");
-                runtime.signal(&launch.id, nix::libc::SIGUSR1).await.expect("signal");
+                runtime
+                    .signal(&launch.id, nix::libc::SIGUSR1)
+                    .await
+                    .expect("signal");
             };
             let (_killed, ()) = tokio::join!(runtime.probe(&launch.id, &check, TEST_TIMEOUT), attack);
-            runtime.signal(&launch.id, nix::libc::SIGUSR1).await.expect("signal");
+            runtime
+                .signal(&launch.id, nix::libc::SIGUSR1)
+                .await
+                .expect("signal");
         }
     });
 }
@@ -136,10 +180,18 @@ fn timed_out_health_check_shim_exits_despite_ptrace() {
         build_image(node, "race").await;
         let (runtime, mut launch) = (node.open().await, launch(62));
         (launch.image, launch.args) = ("race:1".to_owned(), vec!["trace".to_owned()]);
-        launch.health.test = mesh_core::spec::HealthTest::Exec(vec!["/race".to_owned()]);
+        launch.health.test = mesh_model::spec::HealthTest::Exec(vec!["/race".to_owned()]);
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
-        let log = runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await;
+        let log = runtime
+            .logs(
+                &launch.id,
+                LogQuery {
+                    follow: true,
+                    ..LogQuery::default()
+                },
+            )
+            .await;
         let (mut log, check) = (log.expect("log"), Probe::Exec(vec!["/race".to_owned()]));
         tokio::select! {
             outcome = runtime.probe(&launch.id, &check, TEST_TIMEOUT / 2) => panic!("{outcome:?}"),
@@ -158,6 +210,8 @@ fn timed_out_health_check_shim_exits_despite_ptrace() {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             }
         };
-        timeout(2 * TEST_TIMEOUT, only_main_shim).await.expect("the health check's shim exits");
+        timeout(2 * TEST_TIMEOUT, only_main_shim)
+            .await
+            .expect("the health check's shim exits");
     });
 }

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_core::port::Port;
-use mesh_core::spec::{HealthConfig, HealthTest};
+use mesh_model::port::Port;
+use mesh_model::spec::{HealthConfig, HealthTest};
 use mesh_runtime::Runtime;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::health::{Probe, ProbeOutcome};
@@ -20,27 +20,48 @@ fn command(words: &[&str]) -> Probe {
 }
 
 fn http(port: u16, path: &str) -> Probe {
-    Probe::Http { port: Port::new(port).expect("port"), path: path.to_owned() }
+    Probe::Http {
+        port: Port::new(port).expect("port"),
+        path: path.to_owned(),
+    }
 }
 
 /// Returns the definition of a task whose health check runs `/bin/whoami`. `bits` is the numeric task ID.
 fn launch_with_check(bits: u128) -> TaskLaunch {
     let test = HealthTest::Exec(vec!["/bin/whoami".to_owned()]);
-    TaskLaunch { health: HealthConfig { test, ..HealthConfig::default() }, ..launch(bits) }
+    TaskLaunch {
+        health: HealthConfig {
+            test,
+            ..HealthConfig::default()
+        },
+        ..launch(bits)
+    }
 }
 
 async fn probe(runtime: &NativeRuntime, launch: &TaskLaunch, probe: &Probe) -> ProbeOutcome {
-    runtime.probe(&launch.id, probe, TEST_TIMEOUT).await.expect("probe")
+    runtime
+        .probe(&launch.id, probe, TEST_TIMEOUT)
+        .await
+        .expect("probe")
 }
 
 /// Waits until the task has `count` processes, including its main process.
 async fn wait_for_processes(runtime: &NativeRuntime, launch: &TaskLaunch, count: usize) {
     let reached = async {
-        while runtime.processes(&launch.id, "-o pid").await.expect("processes").rows.len() != count {
+        while runtime
+            .processes(&launch.id, "-o pid")
+            .await
+            .expect("processes")
+            .rows
+            .len()
+            != count
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{count} processes"));
+    tokio::time::timeout(TEST_TIMEOUT, reached)
+        .await
+        .unwrap_or_else(|_| panic!("{count} processes"));
 }
 
 #[test]
@@ -54,15 +75,29 @@ fn http_check_passes_for_2xx_and_3xx() {
                 format!("POST /healthz?status={status} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n");
             node.send_request(launch.id, &request);
             let outcome = probe(&runtime, &launch, &http(80, "/healthz")).await;
-            assert_eq!(outcome.healthy, healthy, "{outcome:?}");
-            assert!(outcome.output.starts_with(&format!("GET /healthz on port 80: {status}")), "{outcome:?}");
+            assert_eq!(outcome.is_healthy(), healthy, "{outcome:?}");
+            assert!(
+                outcome
+                    .output
+                    .starts_with(&format!("GET /healthz on port 80: {status}")),
+                "{outcome:?}"
+            );
         }
         let refused = probe(&runtime, &launch, &http(81, "/")).await;
-        assert!(!refused.healthy && refused.output.contains("refused"), "{refused:?}");
+        assert!(
+            !refused.is_healthy() && refused.output.contains("refused"),
+            "{refused:?}"
+        );
         let _silent = node.listen(launch.id, 82);
         let limit = Duration::from_millis(20);
-        let slow = runtime.probe(&launch.id, &http(82, "/"), limit).await.expect("probe");
-        assert!(!slow.healthy && slow.output.starts_with("Health check exceeded timeout"), "{slow:?}");
+        let slow = runtime
+            .probe(&launch.id, &http(82, "/"), limit)
+            .await
+            .expect("probe");
+        assert!(
+            !slow.is_healthy() && slow.output.starts_with("Health check exceeded timeout"),
+            "{slow:?}"
+        );
     });
 }
 
@@ -74,13 +109,25 @@ fn health_check_passes_only_if_its_command_succeeds() {
         running(node, &runtime, &launch).await;
         let get = |path: &'static str| command(&["/bin/whoami", "get", path]);
         let healthy = probe(&runtime, &launch, &get("http://127.0.0.1/healthz")).await;
-        assert!(healthy.healthy && healthy.output.contains("requests=1 ok=1"), "{healthy:?}");
+        assert!(
+            healthy.is_healthy() && healthy.output.contains("requests=1 ok=1"),
+            "{healthy:?}"
+        );
         let failing = probe(&runtime, &launch, &get("http://127.0.0.1:81/")).await;
-        assert!(!failing.healthy && failing.output.contains("refused"), "{failing:?}");
+        assert!(
+            !failing.is_healthy() && failing.output.contains("refused"),
+            "{failing:?}"
+        );
         let missing = probe(&runtime, &launch, &command(&["/bin/none"])).await;
-        assert!(!missing.healthy && missing.output.contains("no such file"), "{missing:?}");
+        assert!(
+            !missing.is_healthy() && missing.output.contains("no such file"),
+            "{missing:?}"
+        );
         let shell = probe(&runtime, &launch, &Probe::Shell("true".to_owned())).await;
-        assert!(!shell.healthy && shell.output.starts_with("the image has no /bin/sh"), "{shell:?}");
+        assert!(
+            !shell.is_healthy() && shell.output.starts_with("the image has no /bin/sh"),
+            "{shell:?}"
+        );
     });
 }
 
@@ -92,8 +139,12 @@ fn long_output_of_health_check_command_is_truncated() {
         running(node, &runtime, &launch).await;
         let verbose = command(&["/bin/whoami", "get", "-n", "300", "http://127.0.0.1/"]);
         let outcome = probe(&runtime, &launch, &verbose).await;
-        assert!(outcome.healthy, "{outcome:?}");
-        assert!((2000..=4096).contains(&outcome.output.len()), "{}", outcome.output.len());
+        assert!(outcome.is_healthy(), "{outcome:?}");
+        assert!(
+            (2000..=4096).contains(&outcome.output.len()),
+            "{}",
+            outcome.output.len()
+        );
     });
 }
 
@@ -106,16 +157,21 @@ fn health_check_command_leaves_no_processes_behind() {
         let launch = launch_with_check(43);
         let pid = running(node, &runtime, &launch).await;
         let left = probe(&runtime, &launch, &command(&["/proc/1/exe", "leave"])).await;
-        assert!(left.healthy, "{left:?}");
+        assert!(left.is_healthy(), "{left:?}");
         wait_for_processes(&runtime, &launch, 1).await;
         let endless = command(&["/proc/1/exe", "parent"]);
-        let late = runtime.probe(&launch.id, &endless, Duration::from_millis(500)).await.expect("probe");
+        let late = runtime
+            .probe(&launch.id, &endless, Duration::from_millis(500))
+            .await
+            .expect("probe");
         assert_eq!(late.output, "Health check exceeded timeout (500ms)");
-        assert!(!late.healthy);
+        assert!(!late.is_healthy());
         wait_for_processes(&runtime, &launch, 1).await;
         // The main process reaps nothing, so a process that it has inherited stays in its `/proc` as a zombie.
-        let has_inherited =
-            fs::read_dir(format!("/proc/{pid}/root/proc")).expect("proc").flatten().any(|process| {
+        let has_inherited = fs::read_dir(format!("/proc/{pid}/root/proc"))
+            .expect("proc")
+            .flatten()
+            .any(|process| {
                 fs::read_to_string(process.path().join("status")).is_ok_and(|it| it.contains("\nPPid:\t1\n"))
             });
         assert!(!has_inherited, "PostgreSQL would end all sessions");
@@ -133,16 +189,24 @@ fn health_check_command_leaves_no_processes_behind() {
 #[test]
 fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
     on_node(async |node| {
-        let (oci_runtime, runc) =
-            (node.dir.join("slow-runc"), find_runtime(Path::new("runc")).expect("runc"));
+        let (oci_runtime, runc) = (
+            node.dir.join("slow-runc"),
+            find_runtime(Path::new("runc")).expect("runc"),
+        );
         let script = format!(
             "#!/bin/sh\n{} \"$@\" || exit\ncase \"$*\" in *' exec '*) exec /bin/sleep 1000; esac\n",
             runc.display()
         );
         fs::write(&oci_runtime, script).expect("script");
         fs::set_permissions(&oci_runtime, fs::Permissions::from_mode(0o755)).expect("mode");
-        let config = NativeConfig { oci_runtime, ..node.config.clone() };
-        let (runtime, launch) = (NativeRuntime::open(config).await.expect("open"), launch_with_check(46));
+        let config = NativeConfig {
+            oci_runtime,
+            ..node.config.clone()
+        };
+        let (runtime, launch) = (
+            NativeRuntime::open(config).await.expect("open"),
+            launch_with_check(46),
+        );
         running(node, &runtime, &launch).await;
         let endless = command(&["/proc/1/exe", "parent"]);
         let begun = std::time::Instant::now();
@@ -151,7 +215,10 @@ fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
             () = wait_for_processes(&runtime, &launch, 4) => {}
         }
         wait_for_processes(&runtime, &launch, 1).await;
-        assert!(begun.elapsed() >= TEST_TIMEOUT / 2, "the check was killed before its timeout");
+        assert!(
+            begun.elapsed() >= TEST_TIMEOUT / 2,
+            "the check was killed before its timeout"
+        );
     });
 }
 
@@ -162,8 +229,13 @@ fn health_check_distinguishes_task_and_node_process_limits() {
         let mut launch = launch_with_check(45);
         launch.resources.pids_limit = 100;
         running(node, &runtime, &launch).await;
-        let groups = cgroup_mounts().into_iter().map(|mount| mount.join(&node.config.cgroup_prefix));
-        let all = groups.into_iter().find(|group| group.join("pids.max").exists()).expect("a limit");
+        let groups = cgroup_mounts()
+            .into_iter()
+            .map(|mount| mount.join(&node.config.cgroup_prefix));
+        let all = groups
+            .into_iter()
+            .find(|group| group.join("pids.max").exists())
+            .expect("a limit");
         let own = all.join(launch.id.to_string()).join("container");
         let limit = |group: &Path, limit: &str| fs::write(group.join("pids.max"), limit).expect("limit");
         let get = command(&["/bin/whoami", "get", "-q", "http://127.0.0.1/"]);
@@ -177,9 +249,12 @@ fn health_check_distinguishes_task_and_node_process_limits() {
         limit(&all, "max");
         limit(&own, "1");
         let full = probe(&runtime, &launch, &get).await;
-        assert!(!full.healthy && full.output.ends_with("the task has reached its process limit"), "{full:?}");
+        assert!(
+            !full.is_healthy() && full.output.ends_with("the task has reached its process limit"),
+            "{full:?}"
+        );
         limit(&own, "100");
-        assert!(probe(&runtime, &launch, &get).await.healthy);
+        assert!(probe(&runtime, &launch, &get).await.is_healthy());
     });
 }
 
@@ -192,15 +267,27 @@ fn health_check_runs_only_while_task_is_running() {
         let check = prepared.health.expect("the image defines a health check");
         assert_eq!(check.probe, http(80, "/healthz"));
         let early = runtime.probe(&launch.id, &check.probe, TEST_TIMEOUT).await;
-        assert!(matches!(early, Err(RuntimeError::WrongState { state: "prepared", .. })), "{early:?}");
+        assert!(
+            matches!(
+                early,
+                Err(RuntimeError::WrongState {
+                    state: "prepared",
+                    ..
+                })
+            ),
+            "{early:?}"
+        );
         running(node, &runtime, &launch).await;
         drop(runtime);
         let runtime = node.open().await;
         let found = runtime.list().await;
         assert_eq!(found[0].prepared.health.as_ref(), Some(&check));
-        assert!(probe(&runtime, &launch, &check.probe).await.healthy);
+        assert!(probe(&runtime, &launch, &check.probe).await.is_healthy());
         runtime.stop(&launch.id).await.expect("stop");
         let late = runtime.probe(&launch.id, &check.probe, TEST_TIMEOUT).await;
-        assert!(matches!(late, Err(RuntimeError::WrongState { state: "exited", .. })), "{late:?}");
+        assert!(
+            matches!(late, Err(RuntimeError::WrongState { state: "exited", .. })),
+            "{late:?}"
+        );
     });
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
-use mesh_core::spec::{Mount, MountSource};
+use mesh_model::spec::{Mount, MountSource};
 use mesh_runtime::Runtime;
 use mesh_runtime::exec::ExecCommand;
 use mesh_runtime::health::Probe;
@@ -19,7 +19,9 @@ use crate::support::{Node, TEST_TIMEOUT, finish, launch, on_node, running, shell
 /// type, link target) tuple.
 async fn import(node: &Node, reference: &str, files: &[(&str, EntryType, &str)]) {
     let mut archive = Builder::new(Vec::new());
-    archive.append_path_with_name(&node.config.exe, "whoami").expect("program");
+    archive
+        .append_path_with_name(&node.config.exe, "whoami")
+        .expect("program");
     for (path, kind, target) in files {
         let mut header = Header::new_gnu();
         header.set_entry_type(*kind);
@@ -29,9 +31,16 @@ async fn import(node: &Node, reference: &str, files: &[(&str, EntryType, &str)])
         archive.append_data(&mut header, path, io::empty()).expect("file");
     }
     let changes = vec!["ENTRYPOINT [\"/whoami\"]".to_owned()];
-    let import = Import { reference: Some(reference.to_owned()), changes, message: String::new() };
+    let import = Import {
+        reference: Some(reference.to_owned()),
+        changes,
+        message: String::new(),
+    };
     let images = NativeImages::new(node.config.clone());
-    images.import(stream_archive(archive.into_inner().expect("archive")), import).await.expect("import");
+    images
+        .import(stream_archive(archive.into_inner().expect("archive")), import)
+        .await
+        .expect("import");
 }
 
 #[test]
@@ -44,9 +53,12 @@ fn non_regular_passwd_file_is_rejected() {
             launch.resources.limits.memory_bytes = 64 << 20;
             import(node, &launch.image, &[("etc/passwd", kind, target)]).await;
             runtime.prepare(&launch).await.expect("prepare");
-            let started =
-                tokio::time::timeout(TEST_TIMEOUT, runtime.start(&launch.id)).await.expect("in time");
-            let error = started.expect_err("/etc/passwd is not a regular file").to_string();
+            let started = tokio::time::timeout(TEST_TIMEOUT, runtime.start(&launch.id))
+                .await
+                .expect("in time");
+            let error = started
+                .expect_err("/etc/passwd is not a regular file")
+                .to_string();
             assert!(error.contains("/etc/passwd: expected a regular file"), "{error}");
             runtime.remove(&launch.id).await.expect("remove");
         }
@@ -59,14 +71,32 @@ fn populating_volume_from_image_preserves_hard_links() {
         let runtime = node.open().await;
         let mut launch = launch(72);
         launch.image = "links:1".to_owned();
-        let files = [("data/a/one", EntryType::Regular, ""), ("data/b/two", EntryType::Link, "data/a/one")];
+        let files = [
+            ("data/a/one", EntryType::Regular, ""),
+            ("data/b/two", EntryType::Link, "data/a/one"),
+        ];
         import(node, &launch.image, &files).await;
         let (driver, driver_options, labels) = Default::default();
-        let source =
-            MountSource::Volume { name: None, driver, driver_options, labels, no_copy: false, subpath: None };
-        launch.options.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+        let source = MountSource::Volume {
+            name: None,
+            driver,
+            driver_options,
+            labels,
+            no_copy: false,
+            subpath: None,
+        };
+        launch.options.mounts = vec![Mount {
+            target: "/data".to_owned(),
+            read_only: false,
+            source,
+        }];
         let pid = running(node, &runtime, &launch).await;
-        assert_eq!(fs::metadata(format!("/proc/{pid}/root/data/b/two")).expect("file").nlink(), 2);
+        assert_eq!(
+            fs::metadata(format!("/proc/{pid}/root/data/b/two"))
+                .expect("file")
+                .nlink(),
+            2
+        );
         runtime.remove(&launch.id).await.expect("remove");
     });
 }
@@ -75,10 +105,16 @@ fn populating_volume_from_image_preserves_hard_links() {
 fn image_is_rejected_if_it_has_too_many_volumes_or_a_volume_at_a_system_path() {
     on_node(async |node| {
         let many: Vec<_> = (0..40_000).map(|number| format!("/v{number}")).collect();
-        for (volumes, reason) in [(many.join(" "), "40000 volumes"), ("/dev".to_owned(), "system path /dev")]
-        {
+        for (volumes, reason) in [
+            (many.join(" "), "40000 volumes"),
+            ("/dev".to_owned(), "system path /dev"),
+        ] {
             let changes = vec![format!("VOLUME {volumes}")];
-            let import = Import { reference: Some("volumes:1".to_owned()), changes, message: String::new() };
+            let import = Import {
+                reference: Some("volumes:1".to_owned()),
+                changes,
+                message: String::new(),
+            };
             let archive = Builder::new(Vec::new()).into_inner().expect("archive");
             NativeImages::new(node.config.clone())
                 .import(stream_archive(archive), import)
@@ -87,7 +123,10 @@ fn image_is_rejected_if_it_has_too_many_volumes_or_a_volume_at_a_system_path() {
             let mut launch = launch(74);
             launch.image = "volumes:1".to_owned();
             let error = node.open().await.prepare(&launch).await.expect_err(reason);
-            assert!(!error.is_shortage() && error.to_string().contains(reason), "{error}");
+            assert!(
+                !error.is_shortage() && error.to_string().contains(reason),
+                "{error}"
+            );
         }
     });
 }
@@ -99,12 +138,18 @@ fn symlinks_in_image_cannot_reach_host_files() {
         fs::create_dir(&outside).expect("directory");
         fs::write(outside.join("passwd"), "canary:x:7:7::/:/\n").expect("file");
         let (dir, passwd) = (outside.to_str().expect("text"), outside.join("passwd"));
-        let links = [("etc", dir), ("data", dir), ("etc/passwd", passwd.to_str().expect("text"))];
+        let links = [
+            ("etc", dir),
+            ("data", dir),
+            ("etc/passwd", passwd.to_str().expect("text")),
+        ];
         for (bits, links) in [(75, &links[..2]), (76, &links[1..])] {
             let mut launch = launch(bits);
             launch.image = format!("links:{bits}");
-            let files: Vec<_> =
-                links.iter().map(|(path, target)| (*path, EntryType::Symlink, *target)).collect();
+            let files: Vec<_> = links
+                .iter()
+                .map(|(path, target)| (*path, EntryType::Symlink, *target))
+                .collect();
             import(node, &launch.image, &files).await;
             let (driver, driver_options, labels) = Default::default();
             let source = MountSource::Volume {
@@ -115,11 +160,21 @@ fn symlinks_in_image_cannot_reach_host_files() {
                 no_copy: false,
                 subpath: None,
             };
-            launch.options.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+            launch.options.mounts = vec![Mount {
+                target: "/data".to_owned(),
+                read_only: false,
+                source,
+            }];
             let pid = running(node, &runtime, &launch).await;
             let volume = fs::read_dir(format!("/proc/{pid}/root{dir}")).expect("the volume");
-            assert_eq!((volume.count(), fs::read_dir(&outside).expect("list").count()), (0, 1));
-            let command = ExecCommand { user: Some("canary".to_owned()), ..ExecCommand::default() };
+            assert_eq!(
+                (volume.count(), fs::read_dir(&outside).expect("list").count()),
+                (0, 1)
+            );
+            let command = ExecCommand {
+                user: Some("canary".to_owned()),
+                ..ExecCommand::default()
+            };
             let (_, output) = finish(start(&runtime, launch.id, &["/whoami"], command).await).await;
             assert!(output.contains("unable to find user canary"), "{output}");
         }
@@ -134,7 +189,10 @@ fn volume_mounted_on_symlink_to_dev_does_not_replace_devices() {
         import(
             node,
             &launch.image,
-            &[("dev/null", EntryType::Regular, ""), ("data", EntryType::Symlink, "/dev")],
+            &[
+                ("dev/null", EntryType::Regular, ""),
+                ("data", EntryType::Symlink, "/dev"),
+            ],
         )
         .await;
         launch.options.mounts = vec![crate::mounts::volume("/data", None, &[])];
@@ -154,17 +212,25 @@ fn crafted_error_text_from_task_is_not_mistaken_for_node_failure() {
     on_node(async |node| {
         let runtime = node.open().await;
         let mut launch = shell(node, 78, "exec sleep 1000").await;
-        launch.health.test = mesh_core::spec::HealthTest::Shell("true".to_owned());
+        launch.health.test = mesh_model::spec::HealthTest::Shell("true".to_owned());
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
         let check = ["/bin/busybox", "sh", "-c", "echo 'exec not tried: x'; exit 125"].map(str::to_owned);
-        let outcome = runtime.probe(&launch.id, &Probe::Exec(check.into()), TEST_TIMEOUT).await;
-        assert!(!outcome.expect("a result").healthy);
+        let outcome = runtime
+            .probe(&launch.id, &Probe::Exec(check.into()), TEST_TIMEOUT)
+            .await;
+        assert!(!outcome.expect("a result").is_healthy());
 
         let mut launch = crate::support::launch(79);
         launch.command = vec!["/x: no space left on device".to_owned()];
         runtime.prepare(&launch).await.expect("prepare");
-        assert!(!runtime.start(&launch.id).await.expect_err("no such program").is_shortage());
+        assert!(
+            !runtime
+                .start(&launch.id)
+                .await
+                .expect_err("no such program")
+                .is_shortage()
+        );
     });
 }
 
@@ -175,7 +241,11 @@ fn task_does_not_inherit_dev_null_of_host_as_stdin() {
     on_node(async |node| {
         let (runtime, launch) = (node.open().await, launch(73));
         let pid = running(node, &runtime, &launch).await;
-        let file = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino())).expect("file");
+        let file = |path: &str| {
+            fs::metadata(path)
+                .map(|found| (found.dev(), found.ino()))
+                .expect("file")
+        };
         let input = file(&format!("/proc/{pid}/fd/0"));
         assert_ne!(input, file("/dev/null"));
         assert_eq!(input, file(&format!("/proc/{pid}/root/dev/null")));

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mesh_core::id::TaskId;
-use mesh_core::spec::{ResourceAmount, Resources};
+use mesh_model::id::TaskId;
+use mesh_model::spec::{ResourceAmount, Resources};
 use mesh_runtime::Runtime;
 use mesh_runtime::container_events::ContainerAction;
 use mesh_runtime::error::{Origin, RuntimeError};
@@ -28,9 +28,15 @@ fn task_lifecycle_leaves_nothing_behind() {
         let mut events = runtime.events();
         let launch = launch(1);
         let prepared = runtime.prepare(&launch).await.expect("prepare");
-        assert_eq!(prepared.netns, node.config.run_dir.join("netns").join(launch.id.to_string()));
+        assert_eq!(
+            prepared.netns,
+            node.config.run_dir.join("netns").join(launch.id.to_string())
+        );
         assert_eq!(prepared.container_id.len(), 64);
-        assert_eq!(runtime.prepare(&launch).await.expect("the call is idempotent"), prepared);
+        assert_eq!(
+            runtime.prepare(&launch).await.expect("the call is idempotent"),
+            prepared
+        );
         assert_eq!(state(&runtime, launch.id).await, Some(RunState::Prepared));
 
         let pid = running(node, &runtime, &launch).await;
@@ -38,30 +44,61 @@ fn task_lifecycle_leaves_nothing_behind() {
         let (code, text) = exec(&runtime, launch.id, &["/bin/whoami", "get", "http://127.0.0.1/"]).await;
         assert_eq!(code, 0, "{text}");
         let hostname = &prepared.container_id[..12];
-        for expected in
-            ["version=1", &format!("task={}", launch.id), "service=web", &format!("hostname={hostname}")]
-        {
+        for expected in [
+            "version=1",
+            &format!("task={}", launch.id),
+            "service=web",
+            &format!("hostname={hostname}"),
+        ] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
 
         assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(0));
-        assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 0 });
-        assert_eq!(runtime.stop(&launch.id).await.expect("the call is idempotent"), Some(0));
+        assert_eq!(
+            next(&mut events).await,
+            RuntimeEvent::Exited {
+                task: launch.id,
+                code: 0
+            }
+        );
+        assert_eq!(
+            runtime.stop(&launch.id).await.expect("the call is idempotent"),
+            Some(0)
+        );
 
         assert_ne!(node.leftovers(launch.id), Vec::<String>::new());
         runtime.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
         runtime.remove(&launch.id).await.expect("nothing to remove");
 
-        let actions: Vec<_> =
-            runtime.container_events().follow().0.iter().map(|event| event.action).collect();
+        let actions: Vec<_> = runtime
+            .container_events()
+            .follow()
+            .0
+            .iter()
+            .map(|event| event.action)
+            .collect();
         let ended = [ContainerAction::Die { code: 0 }, ContainerAction::Destroy];
-        assert_eq!(actions, [&[ContainerAction::Create, ContainerAction::Start], &ended[..]].concat());
+        assert_eq!(
+            actions,
+            [&[ContainerAction::Create, ContainerAction::Start], &ended[..]].concat()
+        );
 
-        let log =
-            runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await.expect("log");
+        let log = runtime
+            .logs(
+                &launch.id,
+                LogQuery {
+                    follow: true,
+                    ..LogQuery::default()
+                },
+            )
+            .await
+            .expect("log");
         let log: Vec<_> = log.map(|record| record.expect("record").text).collect().await;
-        assert!(log.concat().starts_with(b"whoami: listening on tcp [::]:80"), "{log:?}");
+        assert!(
+            log.concat().starts_with(b"whoami: listening on tcp [::]:80"),
+            "{log:?}"
+        );
         let unknown = runtime.logs(&TaskId::from_bits(99), LogQuery::default()).await;
         assert!(matches!(unknown.err(), Some(RuntimeError::NoSuchTask { .. })));
     });
@@ -108,7 +145,11 @@ fn task_is_isolated_with_docker_defaults() {
         let foreign = mount_points.iter().filter(|mount_point| {
             **mount_point != "/" && !own.iter().any(|own| mount_point.starts_with(own))
         });
-        assert_eq!(foreign.count(), 0, "nothing of the host is mounted inside: {mount_points:?}");
+        assert_eq!(
+            foreign.count(),
+            0,
+            "nothing of the host is mounted inside: {mount_points:?}"
+        );
         let mut devices: Vec<_> = fs::read_dir(format!("/proc/{pid}/root/dev"))
             .expect("dev")
             .map(|entry| entry.expect("entry").file_name().into_string().expect("name"))
@@ -149,8 +190,16 @@ fn task_can_run_as_non_root_user_with_read_only_filesystem() {
         assert!(status(pid, "Gid").starts_with("65534\t65534\t65534\t65534"));
         assert_eq!(u64::from_str_radix(&status(pid, "CapEff"), 16), Ok(0));
         let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).expect("mountinfo");
-        let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/")).expect("root");
-        assert!(root.split(' ').nth(5).is_some_and(|options| options.starts_with("ro")), "{root}");
+        let root = mounts
+            .lines()
+            .find(|line| line.split(' ').nth(4) == Some("/"))
+            .expect("root");
+        assert!(
+            root.split(' ')
+                .nth(5)
+                .is_some_and(|options| options.starts_with("ro")),
+            "{root}"
+        );
     });
 }
 
@@ -176,7 +225,14 @@ fn task_is_killed_after_grace_period() {
         launch.stop_grace_period = Duration::from_millis(100);
         running(node, &runtime, &launch).await;
         let _stream = node.stream(launch.id, "/stream?seconds=60");
-        let argv = ["whoami", "get", "-q", "--timeout", "60s", "http://127.0.0.1/stream"];
+        let argv = [
+            "whoami",
+            "get",
+            "-q",
+            "--timeout",
+            "60s",
+            "http://127.0.0.1/stream",
+        ];
         let (command, stopped) = tokio::join!(exec(&runtime, launch.id, &argv), runtime.stop(&launch.id));
         assert_eq!(stopped.expect("stop"), Some(137));
         assert_ne!(command.0, 0, "exec commands end with the task");
@@ -189,23 +245,42 @@ fn exec_command_is_terminated_when_its_terminal_is_closed() {
         let runtime = node.open().await;
         let launch = launch(21);
         running(node, &runtime, &launch).await;
-        let listener = node.inside(launch.id, || std::net::TcpListener::bind("127.0.0.1:99").expect("bind"));
-        let terminal = Some(TerminalSize { rows: 24, columns: 80 });
+        let listener = node.inside(launch.id, || {
+            std::net::TcpListener::bind("127.0.0.1:99").expect("bind")
+        });
+        let terminal = Some(TerminalSize {
+            rows: 24,
+            columns: 80,
+        });
         let argv = ["whoami", "get", "--timeout", "60s", "http://127.0.0.1:99/"];
-        let session =
-            start(&runtime, launch.id, &argv, ExecCommand { terminal, ..ExecCommand::default() }).await;
+        let session = start(
+            &runtime,
+            launch.id,
+            &argv,
+            ExecCommand {
+                terminal,
+                ..ExecCommand::default()
+            },
+        )
+        .await;
         let accepted = tokio::task::spawn_blocking(move || {
             wait_readable(listener.as_fd());
             listener.accept().expect("accept").0
         });
         let mut stream = accepted.await.expect("joined");
-        session.resize.as_ref().expect("a terminal")(TerminalSize { rows: 50, columns: 132 })
-            .expect("resize");
+        session.resize.as_ref().expect("a terminal")(TerminalSize {
+            rows: 50,
+            columns: 132,
+        })
+        .expect("resize");
         drop(session);
         stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("timeout");
         let mut request = Vec::new();
         let _reset_or_end = stream.read_to_end(&mut request);
-        assert!(matches!(stream.read(&mut [0; 1]), Ok(0)), "the command's connection is closed");
+        assert!(
+            matches!(stream.read(&mut [0; 1]), Ok(0)),
+            "the command's connection is closed"
+        );
     });
 }
 
@@ -223,7 +298,13 @@ fn exit_events_carry_the_exit_status() {
             launch.args = args.iter().map(|arg| (*arg).to_owned()).collect();
             runtime.prepare(&launch).await.expect("prepare");
             runtime.start(&launch.id).await.expect("start");
-            assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code });
+            assert_eq!(
+                next(&mut events).await,
+                RuntimeEvent::Exited {
+                    task: launch.id,
+                    code
+                }
+            );
         }
     });
 }
@@ -238,7 +319,10 @@ fn exec_does_not_inherit_umask_of_daemon() {
         let runtime = node.open().await;
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
-        assert_eq!(exec(&runtime, launch.id, &["sh", "-c", "umask"]).await, (0, "0022\n".to_owned()));
+        assert_eq!(
+            exec(&runtime, launch.id, &["sh", "-c", "umask"]).await,
+            (0, "0022\n".to_owned())
+        );
     });
 }
 
@@ -248,15 +332,30 @@ fn exec_returns_exit_status_and_output() {
         let runtime = node.open().await;
         let launch = launch(13);
         running(node, &runtime, &launch).await;
-        let (code, text) =
-            exec(&runtime, launch.id, &["whoami", "ping", "127.0.0.1", "--size", "1422", "--df"]).await;
-        assert_eq!((code, text.lines().last()), (0, Some("sent=1 received=1")), "{text}");
-        let (code, text) =
-            exec(&runtime, launch.id, &["whoami", "get", "-q", "--udp", "-n", "3", "localhost"]).await;
+        let (code, text) = exec(
+            &runtime,
+            launch.id,
+            &["whoami", "ping", "127.0.0.1", "--size", "1422", "--df"],
+        )
+        .await;
+        assert_eq!(
+            (code, text.lines().last()),
+            (0, Some("sent=1 received=1")),
+            "{text}"
+        );
+        let (code, text) = exec(
+            &runtime,
+            launch.id,
+            &["whoami", "get", "-q", "--udp", "-n", "3", "localhost"],
+        )
+        .await;
         assert_eq!((code, text.trim()), (0, "requests=3 ok=3 failed=0 tasks=1"));
         let (code, text) = exec(&runtime, launch.id, &["whoami", "get", "http://127.0.0.1:81/"]).await;
         assert_eq!(code, 1, "{text}");
-        assert!(text.contains("1 failed") && text.ends_with("requests=1 ok=0 failed=1 tasks=0\n"), "{text}");
+        assert!(
+            text.contains("1 failed") && text.ends_with("requests=1 ok=0 failed=1 tasks=0\n"),
+            "{text}"
+        );
         let (code, text) = exec(&runtime, launch.id, &["sh", "-c", "true"]).await;
         assert_eq!(
             (code, text.trim()),
@@ -283,7 +382,10 @@ fn invalid_task_fails_with_descriptive_error_and_is_cleaned_up() {
         hostname.hostname = Some("a b".to_owned());
         assert!(runtime.prepare(&hostname).await.expect_err("host name").origin() == Origin::Spec);
         assert_eq!(node.leftovers(unknown.id), Vec::<String>::new());
-        assert!(matches!(runtime.start(&unknown.id).await, Err(RuntimeError::NoSuchTask { .. })));
+        assert!(matches!(
+            runtime.start(&unknown.id).await,
+            Err(RuntimeError::NoSuchTask { .. })
+        ));
 
         let mut missing = launch(15);
         missing.command = vec!["/bin/missing".to_owned()];
@@ -299,7 +401,11 @@ fn invalid_task_fails_with_descriptive_error_and_is_cleaned_up() {
         nobody.user = Some("who".to_owned());
         runtime.prepare(&nobody).await.expect("prepare");
         let error = runtime.start(&nobody.id).await.expect_err("no such user");
-        assert!(error.to_string().ends_with("unable to find user who: no matching entries in passwd file"));
+        assert!(
+            error
+                .to_string()
+                .ends_with("unable to find user who: no matching entries in passwd file")
+        );
         for task in [missing.id, nobody.id] {
             runtime.remove(&task).await.expect("remove");
             assert_eq!(node.leftovers(task), Vec::<String>::new());
@@ -318,19 +424,34 @@ fn oom_kill_is_distinguished_from_sigkill() {
             launch.resources.limits.memory_bytes = 64 << 20;
             let pid = running(node, &runtime, &launch).await;
             if exceeds_limit {
-                let group = format!("{}/{}/container/cgroup.procs", node.config.cgroup_prefix, launch.id);
+                let group = format!(
+                    "{}/{}/container/cgroup.procs",
+                    node.config.cgroup_prefix, launch.id
+                );
                 let join = cgroup_mounts()
                     .into_iter()
                     .map(|mount| format!("echo $$ >{}", mount.join(&group).display()));
                 let script = format!("{}; exec tail /dev/zero", join.collect::<Vec<_>>().join("; "));
                 let ended = Command::new("sh").args(["-c", &script]).status().expect("sh");
-                assert!(!ended.success(), "the process exceeded the memory limit without being killed");
+                assert!(
+                    !ended.success(),
+                    "the process exceeded the memory limit without being killed"
+                );
             }
             kill(pid);
             if exceeds_limit {
-                assert_eq!(next(&mut events).await, RuntimeEvent::OutOfMemory { task: launch.id });
+                assert_eq!(
+                    next(&mut events).await,
+                    RuntimeEvent::OutOfMemory { task: launch.id }
+                );
             }
-            assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 137 });
+            assert_eq!(
+                next(&mut events).await,
+                RuntimeEvent::Exited {
+                    task: launch.id,
+                    code: 137
+                }
+            );
             runtime.remove(&launch.id).await.expect("remove");
         }
     });
@@ -341,18 +462,29 @@ fn resource_limits_are_applied_and_cgroups_are_cleaned_up() {
     on_node(async |node| {
         let runtime = node.open().await;
         let mut launch = launch(17);
-        let limits = ResourceAmount { nano_cpus: 500_000_000, memory_bytes: 256 << 20 };
-        launch.resources = Resources { limits, pids_limit: 77, ..Resources::default() };
+        let limits = ResourceAmount {
+            nano_cpus: 500_000_000,
+            memory_bytes: 256 << 20,
+        };
+        launch.resources = Resources {
+            limits,
+            pids_limit: 77,
+            ..Resources::default()
+        };
         let pid = running(node, &runtime, &launch).await;
         let all = |file: &str| {
-            let files =
-                cgroup_mounts().into_iter().map(|mount| mount.join(&node.config.cgroup_prefix).join(file));
+            let files = cgroup_mounts()
+                .into_iter()
+                .map(|mount| mount.join(&node.config.cgroup_prefix).join(file));
             files.into_iter().find_map(|file| fs::read_to_string(file).ok())
         };
         let read = |file: &str| all(&format!("{}/container/{file}", launch.id));
         assert_eq!(read("pids.max").as_deref(), Some("77\n"));
-        let together: u64 =
-            all("pids.max").expect("a limit").trim().parse().expect("the limit for all tasks is a number");
+        let together: u64 = all("pids.max")
+            .expect("a limit")
+            .trim()
+            .parse()
+            .expect("the limit for all tasks is a number");
         assert!(together > 77);
         let memory = read("memory.max").or_else(|| read("memory.limit_in_bytes"));
         assert_eq!(memory.as_deref(), Some("268435456\n"));
@@ -361,7 +493,9 @@ fn resource_limits_are_applied_and_cgroups_are_cleaned_up() {
         assert!(read("cgroup.procs").is_some_and(|pids| pids.lines().any(|line| line == pid.to_string())));
         runtime.remove(&launch.id).await.expect("remove while it runs");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
-        let prefixes = cgroup_mounts().into_iter().map(|mount| mount.join(&node.config.cgroup_prefix));
+        let prefixes = cgroup_mounts()
+            .into_iter()
+            .map(|mount| mount.join(&node.config.cgroup_prefix));
         assert_eq!(
             prefixes.filter(|prefix| prefix.exists()).count(),
             0,
@@ -405,7 +539,10 @@ fn container_is_killed_if_shim_fails_after_starting_it() {
         // directory with the same name prevents the write.
         let obstacle = node.task_dir(launch.id).join("init.json");
         fs::create_dir(&obstacle).expect("directory");
-        runtime.start(&launch.id).await.expect_err("the PID cannot be saved");
+        runtime
+            .start(&launch.id)
+            .await
+            .expect_err("the PID cannot be saved");
         node.wait_no_processes();
         fs::remove_dir(obstacle).expect("remove");
     });
@@ -423,7 +560,11 @@ fn stop_signal_sent_right_after_start_reaches_the_program() {
             launch.stop_grace_period = Duration::from_millis(150);
             runtime.prepare(&launch).await.expect("prepare");
             runtime.start(&launch.id).await.expect("start");
-            assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(137), "PID 1 ignores SIGTERM");
+            assert_eq!(
+                runtime.stop(&launch.id).await.expect("stop"),
+                Some(137),
+                "PID 1 ignores SIGTERM"
+            );
             runtime.remove(&launch.id).await.expect("remove");
         }
     });

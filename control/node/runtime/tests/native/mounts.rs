@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
-use mesh_core::spec::{Mount, MountSource, Propagation};
+use mesh_model::spec::{Mount, MountSource, Propagation};
 use mesh_runtime::Runtime;
 use mesh_runtime::error::Origin;
 use mesh_runtime::native::VolumeStore;
@@ -20,17 +20,32 @@ pub fn volume(target: &str, subpath: Option<&str>, options: &[(&str, &str)]) -> 
     let source = MountSource::Volume {
         name: Some("data".to_owned()),
         driver: String::new(),
-        driver_options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+        driver_options: options
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect(),
         labels: [].into(),
         no_copy: false,
         subpath: subpath.map(str::to_owned),
     };
-    Mount { target: target.to_owned(), read_only: false, source }
+    Mount {
+        target: target.to_owned(),
+        read_only: false,
+        source,
+    }
 }
 
 fn bind(path: &Path, target: &str, propagation: Propagation) -> Mount {
-    let source = MountSource::Bind { path: path.display().to_string(), propagation, create: false };
-    Mount { target: target.to_owned(), read_only: false, source }
+    let source = MountSource::Bind {
+        path: path.display().to_string(),
+        propagation,
+        create: false,
+    };
+    Mount {
+        target: target.to_owned(),
+        read_only: false,
+        source,
+    }
 }
 
 fn mount_tmpfs(at: &Path) {
@@ -44,20 +59,36 @@ fn bind_mounts_honor_their_propagation_mode() {
         let (runtime, host) = (node.open().await, node.dir.join("host"));
         mount_tmpfs(&host);
         let mut launch = launch(83);
-        launch.options.mounts =
-            vec![bind(&host, "/private", Propagation::RPrivate), bind(&host, "/slave", Propagation::RSlave)];
+        launch.options.mounts = vec![
+            bind(&host, "/private", Propagation::RPrivate),
+            bind(&host, "/slave", Propagation::RSlave),
+        ];
         let error = runtime.prepare(&launch).await.expect_err("the mount is private");
         assert!(error.to_string().contains("is not on a shared mount"), "{error}");
 
-        mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).expect("shared");
+        mount(
+            None::<&str>,
+            &host,
+            None::<&str>,
+            MsFlags::MS_SHARED,
+            None::<&str>,
+        )
+        .expect("shared");
         let pid = running(node, &runtime, &launch).await;
         mount_tmpfs(&host.join("later"));
         fs::write(host.join("later/file"), "").expect("file");
         let sees = |path: &str| Path::new(&format!("/proc/{pid}/root/{path}")).exists();
-        assert_eq!((sees("private/later/file"), sees("slave/later/file")), (false, true));
+        assert_eq!(
+            (sees("private/later/file"), sees("slave/later/file")),
+            (false, true)
+        );
 
-        let mut writer =
-            shell(node, 84, "mkdir /s/own && mount -t tmpfs none /s/own && touch /s/own/file").await;
+        let mut writer = shell(
+            node,
+            84,
+            "mkdir /s/own && mount -t tmpfs none /s/own && touch /s/own/file",
+        )
+        .await;
         writer.options.mounts = vec![bind(&host, "/s", Propagation::RShared)];
         writer.options.capability_add = vec!["CAP_SYS_ADMIN".to_owned()];
         assert_eq!(run_to_end(&runtime, &writer).await, "");
@@ -70,15 +101,24 @@ fn bind_mounts_honor_their_propagation_mode() {
 fn volume_subpath_cannot_escape_volume_through_symlink() {
     on_node(async |node| {
         let runtime = node.open().await;
-        let spec = VolumeSpec { name: "data".to_owned(), ..VolumeSpec::default() };
-        let data = VolumeStore::new(&node.config).create(spec).await.expect("create").mountpoint;
+        let spec = VolumeSpec {
+            name: "data".to_owned(),
+            ..VolumeSpec::default()
+        };
+        let data = VolumeStore::new(&node.config)
+            .create(spec)
+            .await
+            .expect("create")
+            .mountpoint;
         fs::create_dir(data.join("sub")).expect("directory");
         fs::write(data.join("sub/file"), "inside\n").expect("file");
         symlink("/etc", data.join("absolute")).expect("link");
         symlink("../..", data.join("relative")).expect("link");
         let mut launch = shell(node, 85, "cat /dir/file /file").await;
-        launch.options.mounts =
-            vec![volume("/dir", Some("sub"), &[]), volume("/file", Some("sub/file"), &[])];
+        launch.options.mounts = vec![
+            volume("/dir", Some("sub"), &[]),
+            volume("/file", Some("sub/file"), &[]),
+        ];
         assert_eq!(run_to_end(&runtime, &launch).await, "inside\ninside\n");
         for subpath in ["absolute", "relative", "missing"] {
             launch.options.mounts = vec![volume("/dir", Some(subpath), &[])];
@@ -99,10 +139,18 @@ fn empty_volume_with_driver_options_is_populated_from_image() {
         let (runtime, device) = (node.open().await, node.dir.join("device"));
         fs::create_dir(&device).expect("directory");
         let mut launch = launch(86);
-        let options = [("type", "none"), ("o", "bind"), ("device", device.to_str().expect("text"))];
+        let options = [
+            ("type", "none"),
+            ("o", "bind"),
+            ("device", device.to_str().expect("text")),
+        ];
         launch.options.mounts = vec![volume("/etc", None, &options)];
         running(node, &runtime, &launch).await;
-        assert!(fs::read_to_string(device.join("passwd")).expect("filled").starts_with("root:"));
+        assert!(
+            fs::read_to_string(device.join("passwd"))
+                .expect("filled")
+                .starts_with("root:")
+        );
     });
 }
 
@@ -138,6 +186,9 @@ fn restore_stops_tasks_despite_error_after_exchange() {
             .await
             .expect_err("restore");
         assert!(error.to_string().contains("data.json"), "{error}");
-        assert!(matches!(data.runtime.list().await[0].state, RunState::Exited { .. }));
+        assert!(matches!(
+            data.runtime.list().await[0].state,
+            RunState::Exited { .. }
+        ));
     });
 }

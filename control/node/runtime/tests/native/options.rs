@@ -8,8 +8,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 
 use futures_util::StreamExt;
-use mesh_core::content::Data;
-use mesh_core::spec::{
+use mesh_model::content::Data;
+use mesh_model::spec::{
     FileTarget, LogDriver, Mount, MountSource, Propagation, ResourceAmount, Resources, Ulimit,
 };
 use mesh_runtime::Runtime;
@@ -28,12 +28,24 @@ fn inside(pid: u32, path: &str) -> PathBuf {
 }
 
 fn file(path: &str, uid: &str, mode: u32, text: &str) -> TaskFile {
-    let target = FileTarget { path: path.to_owned(), uid: uid.to_owned(), gid: "0".to_owned(), mode };
-    TaskFile { target, data: Data::new(text.as_bytes().to_vec()) }
+    let target = FileTarget {
+        path: path.to_owned(),
+        uid: uid.to_owned(),
+        gid: "0".to_owned(),
+        mode,
+    };
+    TaskFile {
+        target,
+        data: Data::new(text.as_bytes().to_vec()),
+    }
 }
 
 fn mount(target: &str, source: MountSource) -> Mount {
-    Mount { target: target.to_owned(), read_only: false, source }
+    Mount {
+        target: target.to_owned(),
+        read_only: false,
+        source,
+    }
 }
 
 fn volume(name: Option<&str>) -> MountSource {
@@ -53,19 +65,35 @@ fn runtime_keeps_stdin_open_and_uses_requested_log_driver() {
         let runtime = node.open().await;
         let mut launch = launch(48);
         launch.options.open_stdin = true;
-        launch.options.log_driver = Some(LogDriver { name: "none".to_owned(), options: [].into() });
+        launch.options.log_driver = Some(LogDriver {
+            name: "none".to_owned(),
+            options: [].into(),
+        });
         runtime.prepare(&launch).await.expect("prepare");
         let pid = runtime.start(&launch.id).await.expect("start");
         let mut input = fs::File::options();
-        let input = input.read(true).custom_flags(nix::libc::O_NONBLOCK).open(format!("/proc/{pid}/fd/0"));
-        let waits = input.expect("input").read(&mut [0]).expect_err("the input is empty but open");
+        let input = input
+            .read(true)
+            .custom_flags(nix::libc::O_NONBLOCK)
+            .open(format!("/proc/{pid}/fd/0"));
+        let waits = input
+            .expect("input")
+            .read(&mut [0])
+            .expect_err("the input is empty but open");
         assert_eq!(waits.kind(), ErrorKind::WouldBlock);
         let records = runtime.logs(&launch.id, LogQuery::default()).await.expect("logs");
         assert_eq!(records.count().await, 0);
         runtime.remove(&launch.id).await.expect("remove");
 
-        launch.options.log_driver = Some(LogDriver { name: "gelf".to_owned(), options: [].into() });
-        let refused = runtime.prepare(&launch).await.expect_err("no such driver here").to_string();
+        launch.options.log_driver = Some(LogDriver {
+            name: "gelf".to_owned(),
+            options: [].into(),
+        });
+        let refused = runtime
+            .prepare(&launch)
+            .await
+            .expect_err("no such driver here")
+            .to_string();
         assert!(
             refused
                 .contains("this node supports only the drivers none, json-file, local, journald and syslog"),
@@ -93,7 +121,10 @@ fn secret_files_stay_in_memory_and_have_requested_owner_and_mode() {
         let pid = running(node, &runtime, &launch).await;
         let key = inside(pid, "/run/secrets/key");
         assert_eq!(fs::read_to_string(&key).expect("the secret"), "hippocrepiform");
-        assert_eq!(fs::read_to_string(inside(pid, "/srv/app/conf")).expect("the config"), large);
+        assert_eq!(
+            fs::read_to_string(inside(pid, "/srv/app/conf")).expect("the config"),
+            large
+        );
         let of = |path: &str| {
             let found = fs::metadata(inside(pid, path)).expect("metadata");
             (found.uid(), found.gid(), found.permissions().mode() & 0o7777)
@@ -102,7 +133,10 @@ fn secret_files_stay_in_memory_and_have_requested_owner_and_mode() {
         assert_eq!(of("/srv/app/conf"), (7, 0, 0o4644));
         assert!(fs::write(&key, "other").is_err(), "read-only");
         let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).expect("mounts");
-        let line = mounts.lines().find(|line| line.contains(" /run/secrets/key ")).expect("a mount");
+        let line = mounts
+            .lines()
+            .find(|line| line.contains(" /run/secrets/key "))
+            .expect("a mount");
         assert!(line.contains(" - tmpfs ") && line.contains("noswap"), "{line}");
 
         let found = files_containing(&node.dir, "hippocrepiform");
@@ -140,15 +174,26 @@ fn bind_mount_of_docker_volume_path_exposes_native_volume() {
         let runtime = node.open().await;
         let mut owner = launch(141);
         owner.options.mounts = vec![mount("/data", volume(Some("mesh-test-browsed")))];
-        fs::write(inside(running(node, &runtime, &owner).await, "/data/file"), "text").expect("write");
+        fs::write(
+            inside(running(node, &runtime, &owner).await, "/data/file"),
+            "text",
+        )
+        .expect("write");
         let path = "/var/lib/docker/volumes/mesh-test-browsed".to_owned();
         let mut browser = launch(142);
         browser.options.mounts = vec![mount(
             "/volume",
-            MountSource::Bind { path, propagation: Propagation::RPrivate, create: false },
+            MountSource::Bind {
+                path,
+                propagation: Propagation::RPrivate,
+                create: false,
+            },
         )];
         let pid = running(node, &runtime, &browser).await;
-        assert_eq!(fs::read_to_string(inside(pid, "/volume/_data/file")).expect("read"), "text");
+        assert_eq!(
+            fs::read_to_string(inside(pid, "/volume/_data/file")).expect("read"),
+            "text"
+        );
     });
 }
 
@@ -166,9 +211,18 @@ fn mounts_are_applied_and_volumes_outlive_tasks() {
         };
         let mut first = launch(41);
         first.options.mounts = vec![
-            mount("/srv/data/inner", MountSource::Tmpfs { size_bytes: 1 << 20, mode: Some(0o750) }),
+            mount(
+                "/srv/data/inner",
+                MountSource::Tmpfs {
+                    size_bytes: 1 << 20,
+                    mode: Some(0o750),
+                },
+            ),
             mount("/srv/data", volume(Some("data"))),
-            Mount { read_only: true, ..mount("/host", bind(host.clone())) },
+            Mount {
+                read_only: true,
+                ..mount("/host", bind(host.clone()))
+            },
             mount("/one/file", bind(host.join("file"))),
             mount("/etc", volume(Some("etc"))),
             mount("/own", volume(None)),
@@ -177,9 +231,15 @@ fn mounts_are_applied_and_volumes_outlive_tasks() {
         fs::write(inside(pid, "/srv/data/kept"), "1").expect("write to the volume");
         fs::write(inside(pid, "/srv/data/inner/lost"), "1").expect("write to memory");
         fs::write(inside(pid, "/own/lost"), "1").expect("write to the task's own volume");
-        assert_eq!(fs::read_to_string(inside(pid, "/one/file")).expect("file"), "of the node");
+        assert_eq!(
+            fs::read_to_string(inside(pid, "/one/file")).expect("file"),
+            "of the node"
+        );
         assert!(fs::write(inside(pid, "/host/file"), "x").is_err(), "read-only");
-        let mode = fs::metadata(inside(pid, "/srv/data/inner")).expect("memory").permissions().mode();
+        let mode = fs::metadata(inside(pid, "/srv/data/inner"))
+            .expect("memory")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o7777, 0o750);
         let passwd = fs::read_to_string(inside(pid, "/etc/passwd")).expect("filled from the image");
         assert!(passwd.starts_with("root:"), "{passwd}");
@@ -189,7 +249,10 @@ fn mounts_are_applied_and_volumes_outlive_tasks() {
         let volumes = VolumeStore::new(&node.config);
         let listed = volumes.list().await.expect("list");
         let names: Vec<_> = listed.iter().map(|volume| volume.spec.name.as_str()).collect();
-        assert_eq!((names, listed[0].spec.labels["tier"].as_str()), (vec!["data", "etc"], "back"));
+        assert_eq!(
+            (names, listed[0].spec.labels["tier"].as_str()),
+            (vec!["data", "etc"], "back")
+        );
         let error = Volumes::remove(&volumes, "data").await.expect_err("in use");
         assert!(matches!(error, RuntimeError::VolumeInUse { .. }), "{error}");
         runtime.remove(&first.id).await.expect("remove");
@@ -221,7 +284,9 @@ fn volume_with_read_only_option_rejects_writes() {
         let bound = MountSource::Volume {
             name: Some("bound".to_owned()),
             driver: String::new(),
-            driver_options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            driver_options: options
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into(),
             labels: [].into(),
             no_copy: false,
             subpath: None,
@@ -229,14 +294,24 @@ fn volume_with_read_only_option_rejects_writes() {
         let mut launch = launch(48);
         let devices = Mount {
             read_only: true,
-            ..mount("/dev", MountSource::Bind { path, propagation: Propagation::RPrivate, create: false })
+            ..mount(
+                "/dev",
+                MountSource::Bind {
+                    path,
+                    propagation: Propagation::RPrivate,
+                    create: false,
+                },
+            )
         };
         launch.options.mounts = vec![mount("/bound", bound), devices];
         launch.files = vec![file("/run/secrets/key", "0", 0o400, "hunter2")];
         let pid = running(node, &runtime, &launch).await;
         let refused = fs::write(inside(pid, "/bound/file"), "x").expect_err("read-only");
         assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
-        assert_eq!(fs::read_to_string(inside(pid, "/run/secrets/key")).expect("secret"), "hunter2");
+        assert_eq!(
+            fs::read_to_string(inside(pid, "/run/secrets/key")).expect("secret"),
+            "hunter2"
+        );
         runtime.remove(&launch.id).await.expect("remove");
     });
 }
@@ -276,7 +351,12 @@ fn mounted_docker_socket_reaches_api_after_daemon_restart() {
         let runtime = node.open().await;
         assert_eq!(reached(), [true, true]);
         let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).expect("mounts");
-        let at = |target: &str| mounts.lines().filter(|line| line.contains(&format!(" {target} "))).count();
+        let at = |target: &str| {
+            mounts
+                .lines()
+                .filter(|line| line.contains(&format!(" {target} ")))
+                .count()
+        };
         assert_eq!(targets.map(at), [1, 1], "{mounts}");
         runtime.remove(&launch.id).await.expect("remove");
     });
@@ -290,7 +370,10 @@ fn invalid_mounts_fail_with_docker_messages() {
             let mut launch = launch(43);
             launch.options.mounts = mounts;
             let error = runtime.prepare(&launch).await.expect_err("refused");
-            assert_eq!((error.origin(), node.leftovers(launch.id)), (Origin::Spec, Vec::new()));
+            assert_eq!(
+                (error.origin(), node.leftovers(launch.id)),
+                (Origin::Spec, Vec::new())
+            );
             error.to_string()
         };
         let missing = MountSource::Bind {
@@ -307,11 +390,25 @@ fn invalid_mounts_fail_with_docker_messages() {
         let twice = vec![mount("/a", volume(None)), mount("/a/", volume(None))];
         assert_eq!(refused(twice).await, "invalid target: Duplicate mount point: /a");
         let text = refused(vec![mount("/a", volume(Some("a/b")))]).await;
-        assert!(text.contains("includes invalid characters for a local volume name"), "{text}");
-        let spec = VolumeSpec { name: "x1".to_owned(), ..VolumeSpec::default() };
+        assert!(
+            text.contains("includes invalid characters for a local volume name"),
+            "{text}"
+        );
+        let spec = VolumeSpec {
+            name: "x1".to_owned(),
+            ..VolumeSpec::default()
+        };
         let options = [("type".to_owned(), "tmpfs".to_owned())].into();
         let volumes = VolumeStore::new(&node.config);
-        assert!(volumes.create(VolumeSpec { driver_options: options, ..spec }).await.is_err());
+        assert!(
+            volumes
+                .create(VolumeSpec {
+                    driver_options: options,
+                    ..spec
+                })
+                .await
+                .is_err()
+        );
     });
 }
 
@@ -319,17 +416,24 @@ fn invalid_mounts_fail_with_docker_messages() {
 fn other_volumes_can_be_removed_after_one_removal_fails() {
     on_node(async |node| {
         let volumes = VolumeStore::new(&node.config);
-        let named = |name: &str| VolumeSpec { name: name.to_owned(), ..VolumeSpec::default() };
+        let named = |name: &str| VolumeSpec {
+            name: name.to_owned(),
+            ..VolumeSpec::default()
+        };
         let stuck = volumes.create(named("stuck")).await.expect("create").mountpoint;
         let (flags, nothing) = (nix::mount::MsFlags::empty(), None::<&str>);
         nix::mount::mount(Some("stuck"), &stuck, Some("tmpfs"), flags, nothing).expect("tmpfs");
-        Volumes::remove(&volumes, "stuck").await.expect_err("a mount point is not deleted");
+        Volumes::remove(&volumes, "stuck")
+            .await
+            .expect_err("a mount point is not deleted");
         volumes.create(named("other")).await.expect("create");
         Volumes::remove(&volumes, "other").await.expect("remove");
 
         let removed = node.config.data_dir.join("volumes/.removed");
         nix::mount::umount(&removed.join("0/_data")).expect("the mount moved with the volume");
-        Volumes::remove(&volumes, "stuck").await.expect_err("the volume no longer exists");
+        Volumes::remove(&volumes, "stuck")
+            .await
+            .expect_err("the volume no longer exists");
         assert_eq!(fs::read_dir(removed).expect("list").count(), 0);
     });
 }
@@ -337,7 +441,9 @@ fn other_volumes_can_be_removed_after_one_removal_fails() {
 /// Reads a sysctl in the task's network namespace.
 fn sysctl(node: &'static crate::support::Node, launch: &TaskLaunch, name: &str) -> String {
     let path = format!("/proc/sys/{}", name.replace('.', "/"));
-    node.inside(launch.id, || fs::read_to_string(path).expect("setting")).trim().to_owned()
+    node.inside(launch.id, || fs::read_to_string(path).expect("setting"))
+        .trim()
+        .to_owned()
 }
 
 #[test]
@@ -348,32 +454,66 @@ fn runtime_applies_resource_limits_capabilities_and_groups_to_task() {
         let options = &mut launch.options;
         options.capability_add = vec!["CAP_NET_ADMIN".to_owned()];
         options.capability_drop = vec!["ALL".to_owned()];
-        options.ulimits = vec![Ulimit { name: "nofile".to_owned(), soft: 100, hard: 200 }];
+        options.ulimits = vec![Ulimit {
+            name: "nofile".to_owned(),
+            soft: 100,
+            hard: 200,
+        }];
         options.sysctls = [("net.core.somaxconn".to_owned(), "77".to_owned())].into();
         options.groups = vec!["nogroup".to_owned(), "12".to_owned()];
         options.oom_score_adj = 500;
         options.init = true;
         launch.dir = Some("/not/there".to_owned());
         launch.resources = Resources {
-            limits: ResourceAmount { nano_cpus: 0, memory_bytes: 64 << 20 },
+            limits: ResourceAmount {
+                nano_cpus: 0,
+                memory_bytes: 64 << 20,
+            },
             ..Resources::default()
         };
         let pid = running(node, &runtime, &launch).await;
         assert_eq!(status(pid, "CapBnd"), format!("{:016x}", 1 << 12));
         assert_eq!(status(pid, "Groups"), "0 12 65534");
         let limits = fs::read_to_string(format!("/proc/{pid}/limits")).expect("limits");
-        let files = limits.lines().find(|line| line.starts_with("Max open files")).expect("open files");
-        assert_eq!(files.split_whitespace().skip(3).take(2).collect::<Vec<_>>(), ["100", "200"]);
-        assert_eq!(fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).expect("score").trim(), "500");
+        let files = limits
+            .lines()
+            .find(|line| line.starts_with("Max open files"))
+            .expect("open files");
+        assert_eq!(
+            files.split_whitespace().skip(3).take(2).collect::<Vec<_>>(),
+            ["100", "200"]
+        );
+        assert_eq!(
+            fs::read_to_string(format!("/proc/{pid}/oom_score_adj"))
+                .expect("score")
+                .trim(),
+            "500"
+        );
         assert_eq!(sysctl(node, &launch, "net.core.somaxconn"), "77");
         let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("command");
-        assert!(command.starts_with("/sbin/docker-init\0--\0/bin/whoami"), "{command:?}");
+        assert!(
+            command.starts_with("/sbin/docker-init\0--\0/bin/whoami"),
+            "{command:?}"
+        );
         let directory = fs::read_link(format!("/proc/{pid}/cwd")).expect("directory");
         assert_eq!(directory, PathBuf::from("/not/there"));
-        let view = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-        let memory = view.iter().find_map(|path| fs::read_to_string(inside(pid, path)).ok());
-        assert_eq!(memory.as_deref(), Some("67108864\n"), "the task can read its memory limit");
-        assert_eq!(runtime.stop(&launch.id).await.expect("stop"), Some(0), "the signal reaches the program");
+        let view = [
+            "/sys/fs/cgroup/memory.max",
+            "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+        ];
+        let memory = view
+            .iter()
+            .find_map(|path| fs::read_to_string(inside(pid, path)).ok());
+        assert_eq!(
+            memory.as_deref(),
+            Some("67108864\n"),
+            "the task can read its memory limit"
+        );
+        assert_eq!(
+            runtime.stop(&launch.id).await.expect("stop"),
+            Some(0),
+            "the signal reaches the program"
+        );
         runtime.remove(&launch.id).await.expect("remove");
     });
 }
@@ -388,7 +528,9 @@ fn non_root_user_owns_its_standard_streams() {
             launch.options.tty = tty;
             let pid = running(node, &runtime, &launch).await;
             for stream in ["1", "2"] {
-                let owner = fs::metadata(format!("/proc/{pid}/fd/{stream}")).expect("stream").uid();
+                let owner = fs::metadata(format!("/proc/{pid}/fd/{stream}"))
+                    .expect("stream")
+                    .uid();
                 assert_eq!(owner, 65534);
             }
             let terminal = fs::read_link(format!("/proc/{pid}/fd/0")).expect("input");

@@ -43,12 +43,29 @@ fn restarted_daemon_adopts_running_task() {
         let mut events = second.events();
         let found = second.list().await;
         assert_eq!(found.len(), 1);
-        assert_eq!((&found[0].launch, &found[0].state), (&launch, &RunState::Running { pid }));
+        assert_eq!(
+            (&found[0].launch, &found[0].state),
+            (&launch, &RunState::Running { pid })
+        );
         assert!(found[0].prepared.netns.exists());
-        assert_eq!(exec(&second, launch.id, &["whoami", "get", "-q", "http://127.0.0.1/"]).await.0, 0);
-        assert!(matches!(second.start(&launch.id).await, Err(RuntimeError::WrongState { .. })));
+        assert_eq!(
+            exec(&second, launch.id, &["whoami", "get", "-q", "http://127.0.0.1/"])
+                .await
+                .0,
+            0
+        );
+        assert!(matches!(
+            second.start(&launch.id).await,
+            Err(RuntimeError::WrongState { .. })
+        ));
         assert_eq!(second.stop(&launch.id).await.expect("stop"), Some(0));
-        assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 0 });
+        assert_eq!(
+            next(&mut events).await,
+            RuntimeEvent::Exited {
+                task: launch.id,
+                code: 0
+            }
+        );
         second.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
     });
@@ -75,8 +92,14 @@ fn stop_grace_period_continues_across_daemon_restart() {
         fs::write(&file, stop.to_string()).expect("written");
         let second = node.open().await;
         let stopped = tokio::time::timeout(TEST_TIMEOUT, second.stop(&launch.id)).await;
-        assert_eq!(stopped.expect("the grace period does not restart").expect("stop"), Some(137));
-        assert!(begun.elapsed() >= Duration::from_secs(1), "killed before the deadline");
+        assert_eq!(
+            stopped.expect("the grace period does not restart").expect("stop"),
+            Some(137)
+        );
+        assert!(
+            begun.elapsed() >= Duration::from_secs(1),
+            "killed before the deadline"
+        );
     });
 }
 
@@ -93,7 +116,10 @@ fn task_exit_status_is_recorded_when_run_directory_is_full() {
         assert_eq!(first.stop(&launch.id).await.expect("stop"), Some(0));
         drop(first);
         let second = node.open().await;
-        assert_eq!(state(&second, launch.id).await, Some(RunState::Exited { code: 0 }));
+        assert_eq!(
+            state(&second, launch.id).await,
+            Some(RunState::Exited { code: 0 })
+        );
     });
 }
 
@@ -110,7 +136,10 @@ fn exit_status_is_recovered_if_task_exits_while_daemon_is_down() {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).expect("kill");
         wait_end(&shim);
         let second = node.open().await;
-        assert_eq!(state(&second, launch.id).await, Some(RunState::Exited { code: 0 }));
+        assert_eq!(
+            state(&second, launch.id).await,
+            Some(RunState::Exited { code: 0 })
+        );
     });
 }
 
@@ -122,7 +151,13 @@ fn task_is_killed_and_reported_as_exited_when_its_shim_dies() {
         let launch = launch(6);
         let task = pidfd(running(node, &runtime, &launch).await);
         kill(node.shim_pid(launch.id).unsigned_abs());
-        assert_eq!(next(&mut events).await, RuntimeEvent::Exited { task: launch.id, code: 137 });
+        assert_eq!(
+            next(&mut events).await,
+            RuntimeEvent::Exited {
+                task: launch.id,
+                code: 137
+            }
+        );
         wait_end(&task);
         runtime.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
@@ -142,7 +177,10 @@ fn task_is_killed_if_its_shim_died_while_daemon_was_down() {
         wait_end(&ended);
         let second = node.open().await;
         wait_end(&task);
-        assert_eq!(state(&second, launch.id).await, Some(RunState::Exited { code: 137 }));
+        assert_eq!(
+            state(&second, launch.id).await,
+            Some(RunState::Exited { code: 137 })
+        );
     });
 }
 
@@ -198,7 +236,9 @@ fn task_with_corrupt_record_is_removed_and_other_tasks_are_adopted() {
         drop(first);
         let path = node.task_dir(damaged.id).join("launch.json");
         fs::write(&path, "{\"format\":2}").expect("write");
-        let error = NativeRuntime::open(node.config.clone()).await.expect_err("the format is unknown");
+        let error = NativeRuntime::open(node.config.clone())
+            .await
+            .expect_err("the format is unknown");
         assert!(matches!(error, RuntimeError::Format { found: 2, .. }), "{error}");
         fs::write(&path, "{\"format\":1").expect("damage");
         let second = node.open().await;
@@ -215,14 +255,20 @@ fn second_shim_refuses_to_start_a_task_that_already_runs() {
         let launch = launch(22);
         running(node, &runtime, &launch).await;
         let mut shim = Command::new(&node.config.exe);
-        let output = shim.args(["shim", "run"]).arg(node.task_dir(launch.id)).output().expect("run");
+        let output = shim
+            .args(["shim", "run"])
+            .arg(node.task_dir(launch.id))
+            .output()
+            .expect("run");
         assert_eq!(output.status.code(), Some(1));
         assert_eq!(
             String::from_utf8_lossy(&output.stdout),
             r#"{"Failed":{"origin":"Task","reason":"the task was already started"}}"#
         );
         assert_eq!(
-            exec(&runtime, launch.id, &["whoami", "get", "-q", "127.0.0.1"]).await.0,
+            exec(&runtime, launch.id, &["whoami", "get", "-q", "127.0.0.1"])
+                .await
+                .0,
             0,
             "the task keeps running"
         );
@@ -241,7 +287,11 @@ fn unmounted_network_namespace_is_remounted_after_daemon_restart() {
         nix::mount::umount2(&prepared.netns, nix::mount::MntFlags::MNT_DETACH).expect("unmount");
         let second = node.open().await;
         assert_eq!(second.list().await[0].prepared, prepared);
-        assert_eq!(fs::metadata(&prepared.netns).expect("namespace").ino(), before, "the same namespace");
+        assert_eq!(
+            fs::metadata(&prepared.netns).expect("namespace").ino(),
+            before,
+            "the same namespace"
+        );
         second.remove(&launch.id).await.expect("remove");
         assert_eq!(node.leftovers(launch.id), Vec::<String>::new());
     });
@@ -257,18 +307,30 @@ fn daemon_killed_at_any_point_leaves_recoverable_state() {
         let argument = serde_json::to_string(&launches).expect("JSON");
         for round in 0..40u64 {
             let mut daemon = Command::new(&node.config.exe);
-            let daemon = daemon.arg("churn").args([&node.dir]).args([&node.config.cgroup_prefix, &argument]);
+            let daemon = daemon
+                .arg("churn")
+                .args([&node.dir])
+                .args([&node.config.cgroup_prefix, &argument]);
             let mut daemon = daemon.stderr(Stdio::piped()).spawn().expect("spawn");
             // Sleep for a different time in each round, so that the daemon is killed at a different point in its work.
             std::thread::sleep(Duration::from_micros(10_000 + round * 5_370));
             daemon.kill().expect("kill");
             let output = daemon.wait_with_output().expect("wait");
-            assert_eq!(output.status.code(), None, "{}", String::from_utf8_lossy(&output.stderr));
+            assert_eq!(
+                output.status.code(),
+                None,
+                "{}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
         let last = node.open().await;
         for found in last.list().await {
             let ended = last.stop(&found.launch.id).await.expect("stop");
-            assert_eq!(ended.is_none(), found.state == RunState::Prepared, "{found:?} ended with {ended:?}");
+            assert_eq!(
+                ended.is_none(),
+                found.state == RunState::Prepared,
+                "{found:?} ended with {ended:?}"
+            );
             last.remove(&found.launch.id).await.expect("remove");
         }
         for launch in &launches {

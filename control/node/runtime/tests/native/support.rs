@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mesh_core::id::TaskId;
+use mesh_model::id::TaskId;
 use mesh_runtime::Runtime;
 use mesh_runtime::exec::{ExecCommand, ExecSession};
 use mesh_runtime::images::{Images, Import};
@@ -53,10 +53,23 @@ pub fn on_node<F: Future<Output = ()>>(test: impl FnOnce(&'static Node) -> F) {
         api_socket: dir.join("run/api.sock"),
     };
     fs::create_dir_all(&config.run_dir).expect("run directory");
-    mount(Some("run"), &config.run_dir, Some("tmpfs"), MsFlags::empty(), unset).expect("tmpfs");
-    let cleanup = Cleanup { dir: dir.clone(), cgroup: name };
+    mount(
+        Some("run"),
+        &config.run_dir,
+        Some("tmpfs"),
+        MsFlags::empty(),
+        unset,
+    )
+    .expect("tmpfs");
+    let cleanup = Cleanup {
+        dir: dir.clone(),
+        cgroup: name,
+    };
     let node: &'static Node = Box::leak(Box::new(Node { dir, config }));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("tokio");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("tokio");
     runtime.block_on(test(node));
     drop(runtime);
     drop(cleanup);
@@ -95,12 +108,18 @@ fn remove_cgroup(path: &Path) {
 
 /// Waits until a cgroup v2 group has no processes. Returns immediately for any other path.
 pub fn wait_unpopulated(group: &Path) {
-    let Ok(mut events) = fs::File::open(group.join("cgroup.events")) else { return };
+    let Ok(mut events) = fs::File::open(group.join("cgroup.events")) else {
+        return;
+    };
     loop {
         // Read `cgroup.events` through the same descriptor that is polled below. Reading clears the descriptor's
         // pending `POLLPRI` event.
         let mut text = String::new();
-        if events.rewind().and_then(|()| events.read_to_string(&mut text)).is_err() {
+        if events
+            .rewind()
+            .and_then(|()| events.read_to_string(&mut text))
+            .is_err()
+        {
             return;
         }
         if text.contains("populated 0") {
@@ -116,7 +135,9 @@ pub fn wait_unpopulated(group: &Path) {
 pub fn cgroup_mounts() -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
     let cgroups = mounts.lines().filter(|line| line.contains(" - cgroup"));
-    cgroups.filter_map(|line| line.split(' ').nth(4).map(PathBuf::from)).collect()
+    cgroups
+        .filter_map(|line| line.split(' ').nth(4).map(PathBuf::from))
+        .collect()
 }
 
 impl Node {
@@ -140,7 +161,9 @@ impl Node {
     pub fn leftovers(&self, task: TaskId) -> Vec<String> {
         let name = task.to_string();
         let mut leftovers = Vec::new();
-        let cgroups = cgroup_mounts().into_iter().map(|mount| mount.join(&self.config.cgroup_prefix));
+        let cgroups = cgroup_mounts()
+            .into_iter()
+            .map(|mount| mount.join(&self.config.cgroup_prefix));
         let dirs = ["run/tasks", "run/netns", "data/tasks"].map(|parent| self.dir.join(parent));
         for parent in cgroups.chain(dirs) {
             let path = parent.join(&name);
@@ -153,7 +176,10 @@ impl Node {
         let mounts = fs::read_to_string("/proc/thread-self/mountinfo").expect("mountinfo");
         let own = format!("{}/", self.dir.display());
         leftovers.extend(
-            mounts.lines().filter(|line| line.contains(&own) && line.contains(&name)).map(str::to_owned),
+            mounts
+                .lines()
+                .filter(|line| line.contains(&own) && line.contains(&name))
+                .map(str::to_owned),
         );
         leftovers
     }
@@ -236,14 +262,14 @@ pub fn launch(bits: u128) -> TaskLaunch {
         address: Some([10, 0, 0, 7].into()),
         dir: None,
         user: None,
-        resources: mesh_core::spec::Resources::default(),
+        resources: mesh_model::spec::Resources::default(),
         stop_signal: None,
         stop_grace_period: Duration::from_secs(10),
         read_only: false,
-        health: mesh_core::spec::HealthConfig::default(),
+        health: mesh_model::spec::HealthConfig::default(),
         resolv_conf: vec!["nameserver 169.254.53.53".to_owned()],
         hosts: vec!["10.0.0.9\tdb".to_owned()],
-        options: mesh_core::spec::ContainerOptions::default(),
+        options: mesh_model::spec::ContainerOptions::default(),
         networks: Vec::new(),
         host_ports: Vec::new(),
         standalone: None,
@@ -257,27 +283,63 @@ pub fn launch(bits: u128) -> TaskLaunch {
 /// image contains only busybox and its libraries.
 pub async fn shell(node: &Node, bits: u128, script: &str) -> TaskLaunch {
     let mut archive = tar::Builder::new(Vec::new());
-    let libraries = std::process::Command::new("ldd").arg("/bin/busybox").output().expect("ldd").stdout;
-    for file in String::from_utf8_lossy(&libraries).split_whitespace().chain(["/bin/busybox"]) {
+    let libraries = std::process::Command::new("ldd")
+        .arg("/bin/busybox")
+        .output()
+        .expect("ldd")
+        .stdout;
+    for file in String::from_utf8_lossy(&libraries)
+        .split_whitespace()
+        .chain(["/bin/busybox"])
+    {
         if let Some(name) = file.strip_prefix('/') {
             archive.append_path_with_name(file, name).expect("file");
         }
     }
-    let import =
-        Import { reference: Some("shell:1".to_owned()), changes: Vec::new(), message: String::new() };
+    let import = Import {
+        reference: Some("shell:1".to_owned()),
+        changes: Vec::new(),
+        message: String::new(),
+    };
     let archive = crate::images::stream_archive(archive.into_inner().expect("archive"));
-    NativeImages::new(node.config.clone()).import(archive, import).await.expect("import");
-    let command = ["/bin/busybox", "sh", "-c", &format!("busybox --install -s /bin; {script}")];
-    TaskLaunch { image: "shell:1".to_owned(), command: command.map(str::to_owned).into(), ..launch(bits) }
+    NativeImages::new(node.config.clone())
+        .import(archive, import)
+        .await
+        .expect("import");
+    let command = [
+        "/bin/busybox",
+        "sh",
+        "-c",
+        &format!("busybox --install -s /bin; {script}"),
+    ];
+    TaskLaunch {
+        image: "shell:1".to_owned(),
+        command: command.map(str::to_owned).into(),
+        ..launch(bits)
+    }
 }
 
 /// Runs a task until it exits, removes it, and returns its log.
 pub async fn run_to_end(runtime: &NativeRuntime, launch: &TaskLaunch) -> String {
     runtime.prepare(launch).await.expect("prepare");
     runtime.start(&launch.id).await.expect("start");
-    let log = runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await;
-    let lines = log.expect("log").map(|record| record.expect("record").text).collect::<Vec<_>>();
-    let lines = timeout(TEST_TIMEOUT, lines).await.expect("the task exits").concat();
+    let log = runtime
+        .logs(
+            &launch.id,
+            LogQuery {
+                follow: true,
+                ..LogQuery::default()
+            },
+        )
+        .await;
+    let lines = log
+        .expect("log")
+        .map(|record| record.expect("record").text)
+        .collect::<Vec<_>>();
+    let lines = timeout(TEST_TIMEOUT, lines)
+        .await
+        .expect("the task exits")
+        .concat();
     runtime.remove(&launch.id).await.expect("remove");
     String::from_utf8(lines).expect("text")
 }
@@ -304,24 +366,40 @@ pub async fn start(
     options: ExecCommand,
 ) -> ExecSession {
     let argv = argv.iter().map(|word| (*word).to_owned()).collect();
-    runtime.exec(&task, &ExecCommand { argv, ..options }).await.expect("exec")
+    runtime
+        .exec(&task, &ExecCommand { argv, ..options })
+        .await
+        .expect("exec")
 }
 
 /// Waits for a command to exit, and returns its exit status and output.
 pub async fn finish(session: ExecSession) -> (i32, String) {
-    let output = session.output.map(|piece| piece.expect("output").1).collect::<Vec<_>>();
-    let (output, code) =
-        timeout(TEST_TIMEOUT, async { tokio::join!(output, session.exit) }).await.expect("in time");
-    (code.expect("exit status"), String::from_utf8(output.concat()).expect("text"))
+    let output = session
+        .output
+        .map(|piece| piece.expect("output").1)
+        .collect::<Vec<_>>();
+    let (output, code) = timeout(TEST_TIMEOUT, async { tokio::join!(output, session.exit) })
+        .await
+        .expect("in time");
+    (
+        code.expect("exit status"),
+        String::from_utf8(output.concat()).expect("text"),
+    )
 }
 
 pub async fn state(runtime: &NativeRuntime, task: TaskId) -> Option<RunState> {
     let found = runtime.list().await;
-    found.into_iter().find(|found| found.launch.id == task).map(|found| found.state)
+    found
+        .into_iter()
+        .find(|found| found.launch.id == task)
+        .map(|found| found.state)
 }
 
 pub async fn next(events: &mut mpsc::Receiver<RuntimeEvent>) -> RuntimeEvent {
-    timeout(TEST_TIMEOUT, events.recv()).await.expect("an event in time").expect("an event")
+    timeout(TEST_TIMEOUT, events.recv())
+        .await
+        .expect("an event in time")
+        .expect("an event")
 }
 
 pub fn pidfd(pid: u32) -> OwnedFd {
@@ -349,6 +427,8 @@ pub fn kill(pid: u32) {
 /// Returns a field of `/proc/PID/status`.
 pub fn status(pid: u32, field: &str) -> String {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     line.expect("field").trim().to_owned()
 }

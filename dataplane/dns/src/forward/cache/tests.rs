@@ -16,7 +16,12 @@ fn question(text: &str) -> UpstreamQuery {
 }
 
 fn upstreams() -> Upstreams {
-    Upstreams { servers: Arc::default(), shared: true, query_bare_name: true, search: Arc::default() }
+    Upstreams {
+        servers: Arc::default(),
+        shared: true,
+        query_bare_name: true,
+        search: Arc::default(),
+    }
 }
 
 fn name(text: &str) -> Name {
@@ -48,7 +53,13 @@ fn start() -> Instant {
 fn cached_seconds(answer: &Message) -> Option<u64> {
     let (cache, query, start) = (Cache::default(), question("a.example."), start());
     cache.insert("web", &query, &upstreams(), answer, start);
-    let get = |second: u64| cache.get(&query, &upstreams(), start + Duration::from_millis(second * 1000 + 1));
+    let get = |second: u64| {
+        cache.get(
+            &query,
+            &upstreams(),
+            start + Duration::from_millis(second * 1000 + 1),
+        )
+    };
     assert_eq!(get(0)?, *answer);
     (1..=4000).find(|second| get(*second).is_none())
 }
@@ -57,24 +68,63 @@ fn cached_seconds(answer: &Message) -> Option<u64> {
 fn cache_lifetime_depends_on_ttl_response_code_and_size() {
     use ResponseCode::{NXDomain, NoError, Refused, ServFail};
     let alias = Record::from_rdata(name("a.example."), 4, RData::CNAME(CNAME(name("b.example."))));
-    let strings =
-        Record::from_rdata(name("a.example."), 30, RData::TXT(TXT::new(vec!["x".to_owned(); 1000])));
+    let strings = Record::from_rdata(
+        name("a.example."),
+        30,
+        RData::TXT(TXT::new(vec!["x".to_owned(); 1000])),
+    );
     let rows = [
-        ("smallest TTL applies", answer(NoError, vec![address(30), address(20)], vec![]), Some(20)),
-        ("capped at one hour", answer(NoError, vec![address(90_000)], vec![]), Some(3600)),
+        (
+            "smallest TTL applies",
+            answer(NoError, vec![address(30), address(20)], vec![]),
+            Some(20),
+        ),
+        (
+            "capped at one hour",
+            answer(NoError, vec![address(90_000)], vec![]),
+            Some(3600),
+        ),
         ("TTL 0", answer(NoError, vec![address(0)], vec![]), None),
-        ("NXDOMAIN uses SOA MINIMUM", answer(NXDomain, vec![], vec![soa(60, 10)]), Some(10)),
-        ("NXDOMAIN uses smaller SOA TTL", answer(NXDomain, vec![], vec![soa(5, 10)]), Some(5)),
-        ("NXDOMAIN capped at five minutes", answer(NXDomain, vec![], vec![soa(9000, 9000)]), Some(300)),
+        (
+            "NXDOMAIN uses SOA MINIMUM",
+            answer(NXDomain, vec![], vec![soa(60, 10)]),
+            Some(10),
+        ),
+        (
+            "NXDOMAIN uses smaller SOA TTL",
+            answer(NXDomain, vec![], vec![soa(5, 10)]),
+            Some(5),
+        ),
+        (
+            "NXDOMAIN capped at five minutes",
+            answer(NXDomain, vec![], vec![soa(9000, 9000)]),
+            Some(300),
+        ),
         ("NXDOMAIN without SOA", answer(NXDomain, vec![], vec![]), None),
         ("no data", answer(NoError, vec![], vec![soa(60, 10)]), Some(10)),
         ("no data without SOA", answer(NoError, vec![], vec![]), None),
-        ("CNAME to a name without data", answer(NoError, vec![alias], vec![soa(60, 10)]), Some(4)),
+        (
+            "CNAME to a name without data",
+            answer(NoError, vec![alias], vec![soa(60, 10)]),
+            Some(4),
+        ),
         ("failure", answer(ServFail, vec![], vec![]), Some(1)),
         ("refused", answer(Refused, vec![], vec![soa(60, 10)]), None),
-        ("truncated", truncated(answer(NoError, vec![address(30)], vec![])), Some(1)),
-        ("too many TXT strings", answer(NoError, vec![address(30), strings], vec![]), None),
-        ("too many records", answer(NoError, vec![address(30); 200], vec![]), None),
+        (
+            "truncated",
+            truncated(answer(NoError, vec![address(30)], vec![])),
+            Some(1),
+        ),
+        (
+            "too many TXT strings",
+            answer(NoError, vec![address(30), strings], vec![]),
+            None,
+        ),
+        (
+            "too many records",
+            answer(NoError, vec![address(30); 200], vec![]),
+            None,
+        ),
     ];
     for (what, answer, seconds) in rows {
         assert_eq!(cached_seconds(&answer), seconds, "{what}");
@@ -96,7 +146,9 @@ fn cached_ttls_decrease_with_age() {
         &answer(ResponseCode::NoError, vec![address(30)], vec![]),
         start,
     );
-    let found = cache.get(&query, &upstreams(), start + Duration::from_secs(12)).unwrap();
+    let found = cache
+        .get(&query, &upstreams(), start + Duration::from_secs(12))
+        .unwrap();
     assert_eq!(found.answers[0].ttl, 18);
 }
 
@@ -107,15 +159,30 @@ fn cache_key_includes_query_type_and_flags_but_not_letter_case() {
     cache.insert("web", &question("A.Example."), &upstreams(), &found, now);
     assert!(cache.get(&query, &upstreams(), now).is_some());
     for other in [
-        UpstreamQuery { query: Query::query(name("a.example."), RecordType::AAAA), ..query },
-        UpstreamQuery { dnssec_ok: true, ..query.clone() },
-        UpstreamQuery { checking_disabled: true, ..query.clone() },
+        UpstreamQuery {
+            query: Query::query(name("a.example."), RecordType::AAAA),
+            ..query
+        },
+        UpstreamQuery {
+            dnssec_ok: true,
+            ..query.clone()
+        },
+        UpstreamQuery {
+            checking_disabled: true,
+            ..query.clone()
+        },
     ] {
         assert!(cache.get(&other, &upstreams(), now).is_none(), "{other:?}");
     }
     for other in [
-        Upstreams { query_bare_name: false, ..upstreams() },
-        Upstreams { search: [name("corp.")].into(), ..upstreams() },
+        Upstreams {
+            query_bare_name: false,
+            ..upstreams()
+        },
+        Upstreams {
+            search: [name("corp.")].into(),
+            ..upstreams()
+        },
     ] {
         assert!(cache.get(&query, &other, now).is_none(), "{other:?}");
     }
@@ -126,7 +193,11 @@ fn large_answers_are_evicted_when_cache_exceeds_memory_limit() {
     let (cache, now) = (Cache::default(), start());
     let small = answer(ResponseCode::NoError, vec![address(60)], vec![]);
     cache.insert("web", &question("small."), &upstreams(), &small, now);
-    let text = Record::from_rdata(name("a.example."), 60, RData::TXT(TXT::new(vec!["x".repeat(255); 120])));
+    let text = Record::from_rdata(
+        name("a.example."),
+        60,
+        RData::TXT(TXT::new(vec!["x".repeat(255); 120])),
+    );
     let large = answer(ResponseCode::NoError, vec![address(60), text], vec![]);
     let queries: Vec<_> = (0..1000).map(|number| question(&format!("n{number}."))).collect();
     for query in &queries {
@@ -134,7 +205,10 @@ fn large_answers_are_evicted_when_cache_exceeds_memory_limit() {
     }
     // The answers take 30 MB in total, so the cache must have evicted most of them. The assertion allows a wide range,
     // because the cache evicts in batches and may briefly exceed its size limit.
-    let cached = queries.iter().filter(|query| cache.get(query, &upstreams(), now).is_some()).count();
+    let cached = queries
+        .iter()
+        .filter(|query| cache.get(query, &upstreams(), now).is_some())
+        .count();
     assert!((1..100).contains(&cached), "{cached} large answers are cached");
     assert!(cache.get(&question("small."), &upstreams(), now).is_some());
 }

@@ -33,16 +33,28 @@ impl Netns {
         let thread = std::thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             for arguments in ["link set lo up", &format!("address add {SERVER}/32 dev lo")] {
-                assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success());
+                assert!(
+                    Command::new("ip")
+                        .args(arguments.split(' '))
+                        .status()
+                        .unwrap()
+                        .success()
+                );
             }
             let thread = nix::unistd::gettid();
-            ready.send(format!("/proc/{}/task/{thread}/ns/net", std::process::id())).unwrap();
+            ready
+                .send(format!("/proc/{}/task/{thread}/ns/net", std::process::id()))
+                .unwrap();
             for job in received {
                 job();
             }
         });
         let path = is_ready.recv().unwrap().into();
-        Self { path, jobs: Some(jobs), thread: Some(thread) }
+        Self {
+            path,
+            jobs: Some(jobs),
+            thread: Some(thread),
+        }
     }
 
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
@@ -83,10 +95,20 @@ async fn dns_server_listens_in_own_netns_but_forwards_from_host_netns() {
     let control = fixture.serving(&table(1, 3, &[upstream.address])).await;
     let server = fixture.launch.location.listen;
     let own = netns.ask(server, &question("web.", RecordType::A));
-    assert_eq!(addresses(&own), (ResponseCode::NoError, vec!["10.0.1.2".parse().unwrap()]));
+    assert_eq!(
+        addresses(&own),
+        (ResponseCode::NoError, vec!["10.0.1.2".parse().unwrap()])
+    );
     let other = netns.ask(server, &question("example.com.", RecordType::A));
-    assert_eq!(addresses(&other), (ResponseCode::NoError, vec!["192.0.2.80".parse().unwrap()]));
-    assert_eq!(upstream.count(), (1, 0), "the query is forwarded from the node's namespace");
+    assert_eq!(
+        addresses(&other),
+        (ResponseCode::NoError, vec!["192.0.2.80".parse().unwrap()])
+    );
+    assert_eq!(
+        upstream.count(),
+        (1, 0),
+        "the query is forwarded from the node's namespace"
+    );
     assert!(netns.run(move || TcpStream::connect(server)).is_ok());
 
     // The running DNS server may be reused only if it listens in the requested network namespace. Request a different
@@ -96,7 +118,9 @@ async fn dns_server_listens_in_own_netns_but_forwards_from_host_netns() {
     fixture.launch.location.netns = Some(again.path.clone());
     assert!(!fixture.launch.matches(control.helper.identity()));
     let (successor, _) = fixture.server().await;
-    tokio::time::timeout(TEST_TIMEOUT, control.helper.gone()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, control.helper.gone())
+        .await
+        .unwrap();
     assert_ne!(successor.helper.pid(), control.helper.pid());
     let own = again.ask(server, &question("web.", RecordType::A));
     assert_eq!(addresses(&own).1.len(), 1);

@@ -9,28 +9,45 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mesh_api::engine::archive::{PATH_STAT, PathStat, go_mode};
+use mesh_node_service::wire::expect_message;
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{Envelope, PathRequest, WriteArchiveRequest};
 use mesh_runtime::copy::FileInfo;
-use tonic::Status;
 
-use crate::cluster::nodes::expect_message;
 use crate::cluster::target::Target;
 use crate::error::ApiError;
 use crate::http::extract::Params;
 
 /// Handles `HEAD /containers/ID/archive`. Returns the metadata of a file in a response header.
 pub async fn head(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
-    let file = target.node.stat_path(path(target.name, &params)?).await?.into_inner();
+    let file = target
+        .node
+        .stat_path(path(target.name, &params)?)
+        .await?
+        .into_inner();
     Ok([(PATH_STAT, stat(Some(&file))?)].into_response())
 }
 
 /// Handles `GET /containers/ID/archive`. Returns a tar archive of a path, with its metadata in a response header.
 pub async fn read(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
-    let mut messages = target.node.read_archive(path(target.name, &params)?).await?.into_inner();
+    let mut messages = target
+        .node
+        .read_archive(path(target.name, &params)?)
+        .await?
+        .into_inner();
     let file = stat(expect_message(&mut messages).await?.file.as_ref())?;
-    let headers = [(CONTENT_TYPE.as_str(), HeaderValue::from_static("application/x-tar")), (PATH_STAT, file)];
-    Ok((headers, Body::from_stream(messages.map_ok(|message| message.data))).into_response())
+    let headers = [
+        (
+            CONTENT_TYPE.as_str(),
+            HeaderValue::from_static("application/x-tar"),
+        ),
+        (PATH_STAT, file),
+    ];
+    Ok((
+        headers,
+        Body::from_stream(messages.map_ok(|message| message.data)),
+    )
+        .into_response())
 }
 
 /// Handles `PUT /containers/ID/archive`. Extracts a tar archive into a directory.
@@ -42,7 +59,11 @@ pub async fn write(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let (directory, as_user) = (Some(path(target.name, &params)?), params.flag("copyUIDGID"));
-    let first = WriteArchiveRequest { directory, as_user, ..Default::default() };
+    let first = WriteArchiveRequest {
+        directory,
+        as_user,
+        ..Default::default()
+    };
     target.node.write_archive(encode_upload(first, body)).await?;
     Ok(StatusCode::OK)
 }
@@ -50,29 +71,25 @@ pub async fn write(
 /// Converts an archive upload to gRPC messages: `first`, the chunks of `body`, and a final message with `end` set. If
 /// reading `body` fails, the final message is not sent.
 fn encode_upload(first: WriteArchiveRequest, body: Body) -> impl Stream<Item = WriteArchiveRequest> + Send {
-    let data = body
-        .into_data_stream()
-        .map_ok(|data| WriteArchiveRequest { data: data.into(), ..Default::default() });
-    let end = stream::iter([Ok(WriteArchiveRequest { end: true, ..Default::default() })]);
+    let data = body.into_data_stream().map_ok(|data| WriteArchiveRequest {
+        data: data.into(),
+        ..Default::default()
+    });
+    let end = stream::iter([Ok(WriteArchiveRequest {
+        end: true,
+        ..Default::default()
+    })]);
     stream::iter([first]).chain(tokio_stream::StreamExt::map_while(data.chain(end), Result::ok))
-}
-
-/// Reassembles an uploaded archive from its gRPC data messages. The last message must have its `end` flag set. If the
-/// stream stops without such a message, the returned body yields an error.
-pub fn decode_upload(
-    messages: impl Stream<Item = Result<WriteArchiveRequest, Status>> + Send + 'static,
-) -> Body {
-    let truncated = stream::iter([Err(std::io::Error::other("the upload was interrupted"))]);
-    let messages = messages.map_err(std::io::Error::other).chain(truncated);
-    let parts = messages.try_take_while(|message| std::future::ready(Ok(!message.end)));
-    Body::from_stream(parts.map_ok(|message| message.data))
 }
 
 fn path(container: String, params: &Params) -> Result<PathRequest, ApiError> {
     match params.text("path") {
         "" => Err(ApiError::field("path", "missing")),
         path if path.contains('\0') => Err(ApiError::field("path", "must not contain a NUL byte")),
-        path => Ok(PathRequest { container, path: path.to_owned() }),
+        path => Ok(PathRequest {
+            container,
+            path: path.to_owned(),
+        }),
     }
 }
 
@@ -85,25 +102,45 @@ fn stat(file: Option<&Envelope>) -> Result<HeaderValue, ApiError> {
         size: file.size,
         mode: go_mode(file.mode),
         mtime: changed.to_string(),
-        link_target: file.target.as_ref().map(|target| target.display().to_string()).unwrap_or_default(),
+        link_target: file
+            .target
+            .as_ref()
+            .map(|target| target.display().to_string())
+            .unwrap_or_default(),
     };
-    let failed = |error: String| ApiError::Cluster { message: error, retry: false };
+    let failed = |error: String| ApiError::Cluster {
+        message: error,
+        retry: false,
+    };
     let text = serde_json::to_vec(&stat).map_err(|error| failed(error.to_string()))?;
     HeaderValue::try_from(STANDARD.encode(text)).map_err(|error| failed(error.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
+    use mesh_node_service::wire::decode_upload;
+
     use super::*;
 
     async fn transfer(parts: Vec<std::io::Result<&'static str>>) -> Option<bytes::Bytes> {
-        let messages = encode_upload(WriteArchiveRequest::default(), Body::from_stream(stream::iter(parts)));
-        axum::body::to_bytes(decode_upload(messages.skip(1).map(Ok)), usize::MAX).await.ok()
+        let messages = encode_upload(
+            WriteArchiveRequest::default(),
+            Body::from_stream(stream::iter(parts)),
+        );
+        axum::body::to_bytes(
+            Body::from_stream(decode_upload(messages.skip(1).map(Ok))),
+            usize::MAX,
+        )
+        .await
+        .ok()
     }
 
     #[tokio::test]
     async fn decoding_an_interrupted_archive_upload_fails() {
         assert_eq!(transfer(vec![Ok("a"), Ok(""), Ok("b")]).await.unwrap(), "ab");
-        assert_eq!(transfer(vec![Ok("a"), Err(std::io::Error::other("reset"))]).await, None);
+        assert_eq!(
+            transfer(vec![Ok("a"), Err(std::io::Error::other("reset"))]).await,
+            None
+        );
     }
 }

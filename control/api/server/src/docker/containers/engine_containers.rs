@@ -19,15 +19,29 @@ pub async fn list(engine: &Engine, uri: &Uri, wanted: &ContainerFilter) -> Resul
     // Remove `filters`, `limit` and `all` from the query that is forwarded to the Docker Engine. `filters` and `all`
     // are rebuilt below. `limit` is dropped because the engine would also count the containers of tasks, which this
     // function omits.
-    let is_forwarded = |part: &&str| !["filters=", "limit=", "all="].iter().any(|own| part.starts_with(own));
-    let forwarded =
-        uri.query().unwrap_or_default().split('&').filter(is_forwarded).collect::<Vec<_>>().join("&");
+    let is_forwarded = |part: &&str| {
+        !["filters=", "limit=", "all="]
+            .iter()
+            .any(|own| part.starts_with(own))
+    };
+    let forwarded = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(is_forwarded)
+        .collect::<Vec<_>>()
+        .join("&");
     let filters = percent_encode(&wanted.for_engine().to_json());
     let query = format!("{forwarded}&all={}&filters={filters}", wanted.all);
-    let Some(response) = engine.containers(&query).await else { return Ok(Vec::new()) };
+    let Some(response) = engine.containers(&query).await else {
+        return Ok(Vec::new());
+    };
     if response.status() != StatusCode::OK {
         let rejection: ErrorResponse = serde_json::from_slice(response.body()).unwrap_or_default();
-        return Err(ApiError::Refused { status: response.status(), message: rejection.message });
+        return Err(ApiError::Refused {
+            status: response.status(),
+            message: rejection.message,
+        });
     }
     let mut found: Vec<Value> = serde_json::from_slice(response.body()).unwrap_or_default();
     found.retain(|container| container["Labels"].get(LABEL_OWNER).is_none());

@@ -1,7 +1,5 @@
 //! The `docker exec` endpoints. The client may connect to any manager. The command runs on the task's node
-//! (`exec_runner.rs`). `routing/exec_relay.rs` connects the two.
-
-use std::time::Duration;
+//! ([`mesh_node_service::exec`]). `routing/exec_relay.rs` connects the two.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -16,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use mesh_api::engine::container::{ExecCreate, ExecCreated};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_convert::reject_nul;
+use mesh_node_service::wire;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::{CreateExecRequest, ExecInput, ExecOutput, ExecReference, ResizeExecRequest};
 use mesh_runtime::exec::{ExecCommand, TerminalSize};
@@ -26,19 +25,17 @@ use tracing::Instrument;
 
 use super::logs;
 use crate::cluster::target::{Target, document};
-use crate::cluster::wire;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params};
 
 /// Terminal size for clients that do not specify one.
-const DEFAULT_TERMINAL_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
+const DEFAULT_TERMINAL_SIZE: TerminalSize = TerminalSize {
+    rows: 24,
+    columns: 80,
+};
 
 /// Size of the buffer for one read from the client, in bytes.
 const READ_BUFFER_SIZE: usize = 16 << 10;
-
-/// Time between the empty frames of an idle debug session or forwarded connection. Only a failed write distinguishes a
-/// client that has disconnected from a client that has half-closed its connection.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Handles `POST /containers/ID/exec`.
 pub async fn create(
@@ -46,8 +43,19 @@ pub async fn create(
     Json(body): Json<ExecCreate>,
 ) -> Result<(StatusCode, JsonResponse<ExecCreated>), ApiError> {
     let command = Some(seal(&command(body)?));
-    let created = target.node.create_exec(CreateExecRequest { container: target.name, command }).await?;
-    Ok((StatusCode::CREATED, JsonResponse(ExecCreated { id: created.into_inner().id })))
+    let created = target
+        .node
+        .create_exec(CreateExecRequest {
+            container: target.name,
+            command,
+        })
+        .await?;
+    Ok((
+        StatusCode::CREATED,
+        JsonResponse(ExecCreated {
+            id: created.into_inner().id,
+        }),
+    ))
 }
 
 /// Validates the body of an exec request.
@@ -66,7 +74,9 @@ pub fn command(body: ExecCreate) -> Result<ExecCommand, ApiError> {
     }
     let some = |text: String| (!text.is_empty()).then_some(text);
     Ok(ExecCommand {
-        terminal: body.tty.then(|| body.console_size.map_or(DEFAULT_TERMINAL_SIZE, size)),
+        terminal: body
+            .tty
+            .then(|| body.console_size.map_or(DEFAULT_TERMINAL_SIZE, size)),
         argv: body.cmd,
         env: body.env,
         user: some(body.user),
@@ -90,7 +100,12 @@ pub fn requested_size(params: &Params) -> Result<TerminalSize, ApiError> {
 
 /// Handles `GET /exec/ID/json`.
 pub async fn inspect(Extension(mut target): Extension<Target>) -> Result<Response, ApiError> {
-    Ok(document(target.node.inspect_exec(ExecReference { id: target.name }).await?))
+    Ok(document(
+        target
+            .node
+            .inspect_exec(ExecReference { id: target.name })
+            .await?,
+    ))
 }
 
 /// Handles `POST /exec/ID/resize`.
@@ -99,7 +114,13 @@ pub async fn resize(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let size = Some(seal(&requested_size(&params)?));
-    target.node.resize_exec(ResizeExecRequest { id: target.name, size }).await?;
+    target
+        .node
+        .resize_exec(ResizeExecRequest {
+            id: target.name,
+            size,
+        })
+        .await?;
     Ok(StatusCode::OK)
 }
 
@@ -111,22 +132,49 @@ pub async fn attach(
     body: Body,
 ) -> Result<Body, ApiError> {
     let detach = params.flag("detach");
-    let size = if params.text("h").is_empty() { None } else { Some(seal(&requested_size(&params)?)) };
+    let size = if params.text("h").is_empty() {
+        None
+    } else {
+        Some(seal(&requested_size(&params)?))
+    };
     let response = target
         .node
-        .start_exec(input(ExecInput { id: target.name, detach, size, data: Vec::new() }, body))
+        .start_exec(input(
+            ExecInput {
+                id: target.name,
+                detach,
+                size,
+                data: Vec::new(),
+            },
+            body,
+        ))
         .await?;
     let is_terminal = response.metadata().contains_key(wire::TERMINAL);
     let output = response.into_inner().map_ok(move |ExecOutput { stderr, data }| {
-        let kind = if stderr { FrameKind::Stderr } else { FrameKind::Stdout };
-        if is_terminal { data } else { frames::encode(kind, &data) }
+        let kind = if stderr {
+            FrameKind::Stderr
+        } else {
+            FrameKind::Stdout
+        };
+        if is_terminal {
+            data
+        } else {
+            frames::encode(kind, &data)
+        }
     });
-    Ok(if detach { Body::empty() } else { Body::from_stream(output) })
+    Ok(if detach {
+        Body::empty()
+    } else {
+        Body::from_stream(output)
+    })
 }
 
 fn input(first: ExecInput, body: Body) -> impl Stream<Item = ExecInput> + Send {
     let data = body.into_data_stream().map_while(Result::ok);
-    tokio_stream::once(first).chain(data.map(|data| ExecInput { data: data.into(), ..ExecInput::default() }))
+    tokio_stream::once(first).chain(data.map(|data| ExecInput {
+        data: data.into(),
+        ..ExecInput::default()
+    }))
 }
 
 /// Returns the pending upgrade of the client's connection, if the client has requested one.

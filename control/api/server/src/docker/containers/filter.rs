@@ -8,12 +8,12 @@ use std::ops::RangeInclusive;
 use mesh_api::engine::container::ContainerSummary;
 use mesh_api::engine::filter::Filters;
 use mesh_convert::event::health_name;
-use mesh_core::image::matches_reference;
-use mesh_core::object::Health;
-use mesh_core::time::Timestamp;
+use mesh_model::image::matches_reference;
+use mesh_model::object::Health;
+use mesh_model::time::Timestamp;
+use mesh_node_service::containers::{select_task, show};
 use mesh_runtime::task::{ExistingTask, RunState};
 
-use super::{select_task, show};
 use crate::docker::DockerApi;
 use crate::error::ApiError;
 use crate::http::extract::Params;
@@ -35,7 +35,15 @@ const FILTERS: [&str; 15] = [
     "status",
     "volume",
 ];
-const STATES: [&str; 7] = ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
+const STATES: [&str; 7] = [
+    "created",
+    "dead",
+    "exited",
+    "paused",
+    "removing",
+    "restarting",
+    "running",
+];
 const HEALTH: [&str; 4] = ["healthy", "none", "starting", "unhealthy"];
 
 /// The parsed filters and options of a container list request.
@@ -127,7 +135,9 @@ impl ContainerFilter {
             mounts.any(|mount| [&mount.name, &mount.source, &mount.destination].contains(&wanted))
         };
         let port = |wanted: &String, is_published: bool| {
-            let Some((range, protocol)) = port_range(wanted) else { return false };
+            let Some((range, protocol)) = port_range(wanted) else {
+                return false;
+            };
             shown.ports.iter().any(|port| {
                 range.contains(&port.private_port)
                     && port.protocol == protocol
@@ -154,7 +164,9 @@ async fn resolve_reference(
     name: &str,
     tasks: &[ExistingTask],
 ) -> Result<Option<ReferenceContainer>, ApiError> {
-    let Some(reference) = filters.get(name).and_then(|values| values.first()) else { return Ok(None) };
+    let Some(reference) = filters.get(name).and_then(|values| values.first()) else {
+        return Ok(None);
+    };
     let missing = match select_task(tasks.to_vec(), reference) {
         Ok(task) => {
             return Ok(Some(ReferenceContainer {
@@ -162,7 +174,7 @@ async fn resolve_reference(
                 created: task.created,
             }));
         }
-        Err(error) => error,
+        Err(error) => ApiError::from(error),
     };
     let found = match api.backend.engine() {
         Some(engine) => engine.container(reference).await.ok().flatten(),
@@ -171,7 +183,10 @@ async fn resolve_reference(
     let resolved = found.and_then(|found| {
         let created: jiff::Timestamp = found["Created"].as_str()?.parse().ok()?;
         let created = Timestamp(u64::try_from(created.as_nanosecond()).ok()?);
-        Some(ReferenceContainer { container: found["Id"].as_str()?.to_owned(), created })
+        Some(ReferenceContainer {
+            container: found["Id"].as_str()?.to_owned(),
+            created,
+        })
     });
     resolved.map(Some).ok_or(missing)
 }
@@ -179,7 +194,10 @@ async fn resolve_reference(
 /// Returns whether a task uses `image`, which is an image name or ID.
 pub fn uses_image(task: &ExistingTask, image: &str) -> bool {
     matches_reference(&task.launch.image, image)
-        || task.image.id.is_some_and(|id| matches_reference(&format!("@{id}"), image))
+        || task
+            .image
+            .id
+            .is_some_and(|id| matches_reference(&format!("@{id}"), image))
 }
 
 /// Parses a port range and protocol, such as `80`, `80/udp` or `8000-8080/tcp`.

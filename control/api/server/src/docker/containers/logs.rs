@@ -11,13 +11,14 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_convert::nano_time_text;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
+use mesh_node_service::wire;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::LogsRequest;
 use mesh_runtime::logs::{LogQuery, LogRecord, OutputStream};
 
+use crate::cluster::ClusterApi;
 use crate::cluster::target::Target;
-use crate::cluster::{ClusterApi, wire};
 use crate::error::ApiError;
 use crate::http::extract::Params;
 use crate::http::response::until_closed;
@@ -44,10 +45,21 @@ pub async fn of_container(
     params: Params,
 ) -> Result<Response, ApiError> {
     let query = Some(seal(&query(&params)?));
-    let response = target.node.logs(LogsRequest { container: target.name, query }).await?;
+    let response = target
+        .node
+        .logs(LogsRequest {
+            container: target.name,
+            query,
+        })
+        .await?;
     let frames = !response.metadata().contains_key(wire::TERMINAL) || params.flag("frames");
-    let format = LogFormat { frames, timestamps: params.flag("timestamps") };
-    let chunks = response.into_inner().map_ok(move |record| format.write(&wire::decode_log(record), None));
+    let format = LogFormat {
+        frames,
+        timestamps: params.flag("timestamps"),
+    };
+    let chunks = response
+        .into_inner()
+        .map_ok(move |record| format.write(&wire::decode_log(record), None));
     Ok(log_response(&api, format, chunks.map_err(io::Error::other)))
 }
 
@@ -58,14 +70,21 @@ pub fn log_response(
     chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
 ) -> Response {
     let body = until_closed(&api.closing, chunks);
-    ([(CONTENT_TYPE, if format.frames { MULTIPLEXED } else { RAW })], body).into_response()
+    (
+        [(CONTENT_TYPE, if format.frames { MULTIPLEXED } else { RAW })],
+        body,
+    )
+        .into_response()
 }
 
 /// Parses Docker's log parameters. Fails if neither stdout nor stderr is selected, or if a time is invalid.
 pub fn query(params: &Params) -> Result<LogQuery, ApiError> {
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
-        return Err(ApiError::field("stdout, stderr", "Bad parameters: you must choose at least one stream"));
+        return Err(ApiError::field(
+            "stdout, stderr",
+            "Bad parameters: you must choose at least one stream",
+        ));
     }
     let tail = match params.text("tail") {
         "" | "all" => None,
@@ -99,7 +118,11 @@ impl LogFormat {
             OutputStream::Stdout => FrameKind::Stdout,
             OutputStream::Stderr => FrameKind::Stderr,
         };
-        if self.frames { frames::encode(kind, &text).into() } else { text.into() }
+        if self.frames {
+            frames::encode(kind, &text).into()
+        } else {
+            text.into()
+        }
     }
 }
 
@@ -114,9 +137,18 @@ mod tests {
             stream: OutputStream::Stderr,
             text: Bytes::from_static(b"oops\n"),
         };
-        let format = LogFormat { frames: false, timestamps: true };
-        assert_eq!(format.write(&record, Some("a=b")), "1970-01-01T00:00:01.500000000Z a=b oops\n");
-        let format = LogFormat { frames: true, timestamps: false };
+        let format = LogFormat {
+            frames: false,
+            timestamps: true,
+        };
+        assert_eq!(
+            format.write(&record, Some("a=b")),
+            "1970-01-01T00:00:01.500000000Z a=b oops\n"
+        );
+        let format = LogFormat {
+            frames: true,
+            timestamps: false,
+        };
         assert_eq!(&format.write(&record, None)[..], b"\x02\0\0\0\0\0\0\x05oops\n");
     }
 }

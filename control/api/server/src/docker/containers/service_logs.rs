@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -18,28 +17,31 @@ use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_core::command::Refusal;
-use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::object::{NodeState, Task, TaskState};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
 use mesh_manager::node_clients::{NodeClients, REQUESTS_MAX, RESPONSE_TIMEOUT};
+use mesh_model::id::{NodeId, ServiceId, TaskId};
+use mesh_model::object::{NodeState, Task, TaskState};
+use mesh_model::time::Timestamp;
+use mesh_node_service::containers::logs::{Query as RetainedQuery, RetainedLog};
+use mesh_node_service::wire;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::LogsRequest;
 use mesh_runtime::logs::{LogQuery, LogRecord};
+use mesh_shares::Owner;
+use mesh_shares::{Permit, Shares};
+use mesh_watch::StoreEvent;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::logs::{self, LogFormat};
-use super::retained_logs::{self, RetainedLog};
+use super::retained_logs;
+use crate::cluster::ClusterApi;
 use crate::cluster::nodes::NodeError;
-use crate::cluster::store::StoreEvent;
-use crate::cluster::{ClusterApi, wire};
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
-use crate::http::owner::Owner;
-use crate::http::shares::{Permit, Shares};
 
 /// Maximum number of response chunks that are queued for a slow client.
 const QUEUE_LENGTH: usize = 64;
@@ -59,8 +61,10 @@ const OPENING_PER_NODE: usize = 16;
 /// Returns the permits for the open logs of `node`, and for the logs that it is opening.
 fn shares(node: NodeId) -> (Shares, Shares) {
     static SHARES: Mutex<BTreeMap<NodeId, (Shares, Shares)>> = Mutex::new(BTreeMap::new());
-    let mut all = SHARES.lock().unwrap_or_else(PoisonError::into_inner);
-    all.entry(node).or_insert_with(|| (Shares::new(LOGS_PER_NODE), Shares::new(OPENING_PER_NODE))).clone()
+    let mut all = SHARES.lock();
+    all.entry(node)
+        .or_insert_with(|| (Shares::new(LOGS_PER_NODE), Shares::new(OPENING_PER_NODE)))
+        .clone()
 }
 
 /// Takes a permit to read one log from `node`, unless `owner` has used up its share of [`LOGS_PER_NODE`].
@@ -81,7 +85,13 @@ pub async fn of_service(
         "" => Scope::Service(service.id),
         slot => Scope::Slot(service.id, slot.to_owned()),
     };
-    collect(&api, scope, service.spec.task.container.options.tty, Owner::of(&headers), &params)
+    collect(
+        &api,
+        scope,
+        service.spec.task.container.options.tty,
+        Owner::of(&headers),
+        &params,
+    )
 }
 
 /// Handles `GET /tasks/ID/logs`.
@@ -93,7 +103,13 @@ pub async fn of_task(
 ) -> Result<Response, ApiError> {
     let store = api.cluster.manager()?.store();
     let task = store.find_task(&id).map_err(Refusal::from)?;
-    collect(&api, Scope::Task(task.id), task.spec.container.options.tty, Owner::of(&headers), &params)
+    collect(
+        &api,
+        Scope::Task(task.id),
+        task.spec.container.options.tty,
+        Owner::of(&headers),
+        &params,
+    )
 }
 
 /// Handles `GET /mesh/v1/stacks/{name}/logs`.
@@ -104,14 +120,26 @@ pub async fn of_task(
 /// - `retained`: if true, includes the logs that the nodes still have of tasks that are no longer in the task history.
 ///   Their `details` include `slot`. `GET /services/ID/logs` has this parameter too, and the parameter `slot`, which
 ///   selects the tasks of one slot. The slot of a global service is a node's ID.
+/// - `slots`: if true, the `details` of all tasks include `slot`, so that the client need not inspect a task that may
+///   have been removed meanwhile. The logs of services and tasks have this parameter too.
 pub async fn of_stack(
     State(api): State<ClusterApi>,
     Path(name): Path,
     headers: HeaderMap,
     params: Params,
 ) -> Result<Response, ApiError> {
-    if api.cluster.manager()?.store().stack_services(&name).next().is_none() {
-        return Err(ApiError::NotFound { kind: "stack", reference: name });
+    if api
+        .cluster
+        .manager()?
+        .store()
+        .stack_services(&name)
+        .next()
+        .is_none()
+    {
+        return Err(ApiError::NotFound {
+            kind: "stack",
+            reference: name,
+        });
     }
     collect(&api, Scope::Stack(name), false, Owner::of(&headers), &params)
 }
@@ -131,10 +159,16 @@ impl Scope {
     fn sources(&self, store: &Store) -> Vec<Source> {
         let source = |task: &Task| {
             let node = task.node?;
-            let (context, had_started) =
-                (context(node, task.service, task.id), task.status.state >= TaskState::Running);
-            let host = store.hostname(node);
-            Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
+            Some(Source {
+                task: task.id,
+                node,
+                host: store.hostname(node),
+                context: context(node, task.service, task.id),
+                slot: slot_of(task),
+                is_retained: false,
+                had_started: task.status.state >= TaskState::Running,
+                since: Timestamp::ZERO,
+            })
         };
         match *self {
             Self::Stack(ref name) => store
@@ -143,15 +177,11 @@ impl Scope {
                 .flat_map(|id| Self::Service(id).sources(store))
                 .collect(),
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
-            Self::Slot(id, _) => {
-                let is_wanted =
-                    |task: &Task| task.slot_name().rsplit('.').next().is_some_and(|it| self.has_slot(it));
-                store
-                    .service_tasks(id)
-                    .filter(|task| is_wanted(task))
-                    .filter_map(|task| source(task))
-                    .collect()
-            }
+            Self::Slot(id, _) => store
+                .service_tasks(id)
+                .filter(|task| self.has_slot(&slot_of(task)))
+                .filter_map(|task| source(task))
+                .collect(),
             Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
         }
     }
@@ -173,10 +203,22 @@ impl Scope {
     /// a stack or service that still exists.
     fn can_gain_tasks(&self, store: &Store) -> bool {
         match self {
-            Self::Stack(name) => store.stack_services(name).map(|service| service.id).next().is_some(),
+            Self::Stack(name) => store
+                .stack_services(name)
+                .map(|service| service.id)
+                .next()
+                .is_some(),
             Self::Service(id) | Self::Slot(id, _) => store.service(*id).is_some(),
             Self::Task(_) => false,
         }
+    }
+}
+
+/// Returns the slot in the name of `task`: its number, or the ID of its node if the service is global.
+fn slot_of(task: &Task) -> String {
+    match task.node {
+        Some(node) if task.slot == 0 => node.to_string(),
+        _ => task.slot.to_string(),
     }
 }
 
@@ -189,6 +231,9 @@ struct Source {
     host: String,
     /// The node, service and task IDs that precede each line if the client requests `details`.
     context: String,
+    slot: String,
+    /// Whether the task had already left the store when the request arrived.
+    is_retained: bool,
     /// Whether the task had started when the request arrived. If it had not, its log is followed from the beginning,
     /// regardless of `tail`.
     had_started: bool,
@@ -198,7 +243,10 @@ struct Source {
 
 impl Source {
     fn failure(&self, error: NodeError) -> Failure {
-        Failure { host: self.host.clone(), error }
+        Failure {
+            host: self.host.clone(),
+            error,
+        }
     }
 }
 
@@ -219,7 +267,10 @@ fn collect(
 ) -> Result<Response, ApiError> {
     // As in Docker, logs are sent in stdout/stderr frames unless the container has a terminal. The query parameter
     // `frames` turns framing on even with a terminal. `meshctl` always sets that parameter.
-    let format = LogFormat { frames: !tty || params.flag("frames"), timestamps: params.flag("timestamps") };
+    let format = LogFormat {
+        frames: !tty || params.flag("frames"),
+        timestamps: params.flag("timestamps"),
+    };
     let (sender, chunks) = mpsc::channel(QUEUE_LENGTH);
     let collector = Collector {
         api: api.clone(),
@@ -229,6 +280,7 @@ fn collect(
         query: logs::query(params)?,
         format,
         details: params.flag("details"),
+        slots: params.flag("slots"),
         retained: params.flag("retained"),
         sender: sender.clone(),
     };
@@ -239,7 +291,11 @@ fn collect(
             () = sender.closed() => {}
         }
     });
-    Ok(logs::log_response(api, format, ReceiverStream::new(chunks).map(Ok::<_, io::Error>)))
+    Ok(logs::log_response(
+        api,
+        format,
+        ReceiverStream::new(chunks).map(Ok::<_, io::Error>),
+    ))
 }
 
 /// The error returned when the client has disconnected.
@@ -264,6 +320,8 @@ struct Collector {
     query: LogQuery,
     format: LogFormat,
     details: bool,
+    /// Whether the details of every task include its slot. Otherwise, the client inspects the task.
+    slots: bool,
     /// Whether to include the tasks that are no longer in the store.
     retained: bool,
     sender: mpsc::Sender<Bytes>,
@@ -271,7 +329,9 @@ struct Collector {
 
 impl Collector {
     async fn run(self) -> Result<(), ClientDisconnected> {
-        let Ok(replicated) = self.api.cluster.manager() else { return Ok(()) };
+        let Ok(replicated) = self.api.cluster.manager() else {
+            return Ok(());
+        };
         // Subscribe before reading the store, so that no new task is missed.
         let mut store_events = replicated.events();
         let store = replicated.store();
@@ -309,22 +369,33 @@ impl Collector {
     /// Returns the logs of tasks that are not in `store`, if the client has requested them. Also returns a failure for
     /// each node that could not list its logs.
     async fn find_retained(&self, store: &Store) -> (Vec<Source>, Vec<Failure>) {
-        let query = retained_logs::Query { services: self.scope.services(store), since: self.query.since.0 };
-        let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
-        let nodes: Vec<_> = members.filter(|_| self.retained && !query.services.is_empty()).collect();
-        let lists = join_all(nodes.iter().map(|node| query.send(&self.clients, node))).await;
+        let query = RetainedQuery {
+            services: self.scope.services(store),
+            since: self.query.since.0,
+        };
+        let members = store
+            .nodes()
+            .filter(|node| node.status.state != NodeState::Disconnected);
+        let nodes: Vec<_> = members
+            .filter(|_| self.retained && !query.services.is_empty())
+            .collect();
+        let lists = join_all(
+            nodes
+                .iter()
+                .map(|node| retained_logs::send(&query, &self.clients, node)),
+        )
+        .await;
         let (mut sources, mut failures) = (Vec::new(), Vec::new());
         for (node, list) in nodes.iter().map(|node| node.id).zip(lists) {
-            let source = |RetainedLog { task, service, slot }| {
-                let context = format!("{},slot={slot}", context(node, service, task));
-                Source {
-                    task,
-                    node,
-                    host: store.hostname(node),
-                    context,
-                    had_started: true,
-                    since: Timestamp::ZERO,
-                }
+            let source = |RetainedLog { task, service, slot }| Source {
+                task,
+                node,
+                host: store.hostname(node),
+                context: context(node, service, task),
+                slot,
+                is_retained: true,
+                had_started: true,
+                since: Timestamp::ZERO,
             };
             match list {
                 Ok(logs) => {
@@ -334,7 +405,10 @@ impl Collector {
                             .map(source),
                     );
                 }
-                Err(error) => failures.push(Failure { host: store.hostname(node), error }),
+                Err(error) => failures.push(Failure {
+                    host: store.hostname(node),
+                    error,
+                }),
             }
         }
         (sources, failures)
@@ -409,9 +483,26 @@ impl Collector {
     }
 
     async fn send_record(&self, source: &mut Source, record: &LogRecord) -> Result<(), ClientDisconnected> {
+        let has_slot = self.slots || source.is_retained;
+        // Docker's CLI inspects a task at its first line, and exits if the task is gone.
+        if self.details && !has_slot && source.since == Timestamp::ZERO && !self.is_stored(source.task) {
+            return Ok(());
+        }
         source.since = Timestamp(record.time.0.saturating_add(1));
-        let chunk = self.format.write(record, self.details.then_some(source.context.as_str()));
+        let details = self.details.then(|| {
+            if has_slot {
+                format!("{},slot={}", source.context, source.slot)
+            } else {
+                source.context.clone()
+            }
+        });
+        let chunk = self.format.write(record, details.as_deref());
         self.sender.send(chunk).await.map_err(|_| ClientDisconnected)
+    }
+
+    fn is_stored(&self, task: TaskId) -> bool {
+        let replicated = self.api.cluster.manager();
+        replicated.is_ok_and(|it| it.store().task(task).is_some())
     }
 
     /// Sends a final error frame that explains why some logs are incomplete, as Docker does. Sends nothing if the
@@ -448,7 +539,11 @@ impl Collector {
             .max_decoding_message_size(2 * wire::LOG_TEXT_MAX);
         let call = async {
             let _opening = shares(source.node).1.take(&self.owner).await;
-            node.logs(LogsRequest { container: source.task.to_string(), query }).await
+            node.logs(LogsRequest {
+                container: source.task.to_string(),
+                query,
+            })
+            .await
         };
         let response = timeout(NODE_TIMEOUT, call).await;
         match response.map_err(|_| source.failure(NodeError::TimedOut { limit: NODE_TIMEOUT }))? {
@@ -465,8 +560,15 @@ fn remaining_query(query: LogQuery, source: &Source, follow: bool) -> LogQuery {
     // The client's `tail` option selects the last N records of a log. Ignore that option when resuming an interrupted
     // read, or when following a task that started after the request. In both cases, the client must receive every new
     // record.
-    let tail = query.tail.filter(|_| source.since == Timestamp::ZERO && (source.had_started || !follow));
-    LogQuery { since: query.since.max(source.since), tail, follow, ..query }
+    let tail = query
+        .tail
+        .filter(|_| source.since == Timestamp::ZERO && (source.had_started || !follow));
+    LogQuery {
+        since: query.since.max(source.since),
+        tail,
+        follow,
+        ..query
+    }
 }
 
 /// Returns the next record of a task's existing log, or `None` at the end of the log. Fails if the stream breaks or
@@ -489,10 +591,15 @@ mod tests {
             node,
             host: String::new(),
             context: String::new(),
+            slot: String::new(),
+            is_retained: false,
             had_started,
             since: Timestamp::ZERO,
         };
-        let query = LogQuery { tail: Some(0), ..LogQuery::default() };
+        let query = LogQuery {
+            tail: Some(0),
+            ..LogQuery::default()
+        };
         assert_eq!(remaining_query(query, &source(true), true).tail, Some(0));
         assert_eq!(remaining_query(query, &source(false), true).tail, None);
     }

@@ -27,7 +27,10 @@ impl ContainerSize {
             Some(id) => api.backend.images().inspect(&id.to_string()).await.ok(),
             None => None,
         };
-        Ok(Self { writable, image: image.map_or(0, |image| image.summary.size) })
+        Ok(Self {
+            writable,
+            image: image.map_or(0, |image| image.summary.size),
+        })
     }
 
     /// Adds the sizes to an entry of Docker's container list.
@@ -40,5 +43,8 @@ impl ContainerSize {
 /// Returns the disk usage of the files below `directory`, in bytes.
 pub async fn directory_size(directory: PathBuf) -> Result<u64, ApiError> {
     let measured = tokio::task::spawn_blocking(move || disk_usage(&directory)).await;
-    measured.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })
+    measured.map_err(|error| ApiError::Cluster {
+        message: error.to_string(),
+        retry: true,
+    })
 }

@@ -11,12 +11,12 @@ use mesh_api::engine::stats::{
     BlockEntry, BlockStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Stats, Throttling,
 };
 use mesh_convert::nano_time_text;
+use mesh_node_service::wire::expect_message;
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{TopRequest, UsageSample};
 use mesh_runtime::usage::{InterfaceUsage, Usage};
 use tokio_stream::StreamExt;
 
-use crate::cluster::nodes::expect_message;
 use crate::cluster::target::{Target, document};
 use crate::error::ApiError;
 use crate::http::extract::Params;
@@ -31,8 +31,18 @@ const PS_OPTIONS: &str = "-ef";
 
 /// Handles `GET /containers/ID/top`.
 pub async fn top(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
-    let options = Some(params.text("ps_args")).filter(|options| !options.is_empty()).unwrap_or(PS_OPTIONS);
-    Ok(document(target.node.top(TopRequest { container: target.name, options: options.to_owned() }).await?))
+    let options = Some(params.text("ps_args"))
+        .filter(|options| !options.is_empty())
+        .unwrap_or(PS_OPTIONS);
+    Ok(document(
+        target
+            .node
+            .top(TopRequest {
+                container: target.name,
+                options: options.to_owned(),
+            })
+            .await?,
+    ))
 }
 
 /// Handles `GET /containers/ID/stats`. Streams one sample per second until the container stops.
@@ -44,7 +54,12 @@ pub async fn of_container(
     params: Params,
 ) -> Result<Response, ApiError> {
     let request = target.request();
-    let mut samples = target.node.max_decoding_message_size(SAMPLE_MAX).stats(request).await?.into_inner();
+    let mut samples = target
+        .node
+        .max_decoding_message_size(SAMPLE_MAX)
+        .stats(request)
+        .await?
+        .into_inner();
     let mut previous = None;
     let mut convert = move |sample: UsageSample| {
         let usage = open("the resource usage", sample.usage.as_ref())?;
@@ -55,9 +70,15 @@ pub async fn of_container(
     let first = convert(expect_message(&mut samples).await?)?;
     if params.text("stream").is_empty() || params.flag("stream") {
         let all = stream::iter([first]).chain(samples.map_while(move |sample| convert(sample.ok()?).ok()));
-        return Ok(response::json(Body::from_stream(all.map(|stats| Ok::<_, ApiError>(line(&stats))))));
+        return Ok(response::json(Body::from_stream(
+            all.map(|stats| Ok::<_, ApiError>(line(&stats))),
+        )));
     }
-    let stats = if params.flag("one-shot") { first } else { convert(expect_message(&mut samples).await?)? };
+    let stats = if params.flag("one-shot") {
+        first
+    } else {
+        convert(expect_message(&mut samples).await?)?
+    };
     Ok(JsonResponse(stats).into_response())
 }
 
@@ -76,9 +97,16 @@ fn show(sample: UsageSample, before: Option<&Usage>, now: &Usage) -> Stats {
         os_type: "linux".to_owned(),
         read: nano_time_text(now.time),
         // If there is no previous sample, use the zero value of Go's `time.Time` as its timestamp.
-        preread: before.map_or("0001-01-01T00:00:00Z".to_owned(), |before| nano_time_text(before.time)),
-        pids_stats: PidsStats { current: now.pids.current, limit: now.pids.limit.unwrap_or(u64::MAX) },
-        blkio_stats: BlockStats { io_service_bytes_recursive: disks.collect() },
+        preread: before.map_or("0001-01-01T00:00:00Z".to_owned(), |before| {
+            nano_time_text(before.time)
+        }),
+        pids_stats: PidsStats {
+            current: now.pids.current,
+            limit: now.pids.limit.unwrap_or(u64::MAX),
+        },
+        blkio_stats: BlockStats {
+            io_service_bytes_recursive: disks.collect(),
+        },
         cpu_stats: cpu(now),
         precpu_stats: before.map(cpu).unwrap_or_default(),
         memory_stats: MemoryStats {
@@ -86,7 +114,11 @@ fn show(sample: UsageSample, before: Option<&Usage>, now: &Usage) -> Stats {
             limit: now.memory.limit,
             stats: now.memory.parts.clone(),
         },
-        networks: now.interfaces.iter().map(|(name, usage)| (name.clone(), interface(usage))).collect(),
+        networks: now
+            .interfaces
+            .iter()
+            .map(|(name, usage)| (name.clone(), interface(usage)))
+            .collect(),
     }
 }
 
@@ -102,7 +134,11 @@ fn cpu(usage: &Usage) -> CpuStats {
         },
         system_cpu_usage: nanos(cpu.node),
         online_cpus: cpu.online,
-        throttling_data: Throttling { periods, throttled_periods, throttled_time: nanos(cpu.throttled) },
+        throttling_data: Throttling {
+            periods,
+            throttled_periods,
+            throttled_time: nanos(cpu.throttled),
+        },
     }
 }
 

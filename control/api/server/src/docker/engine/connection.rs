@@ -2,7 +2,7 @@
 //! supports upgrades.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
@@ -13,6 +13,7 @@ use hyper::client::conn::http1;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use mesh_api::API_VERSION;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
@@ -68,7 +69,10 @@ struct Ping {
 impl Engine {
     /// Creates a client for the engine at `socket`, without connecting to it.
     pub fn at(socket: PathBuf) -> Self {
-        Self { socket, last_ping: Arc::default() }
+        Self {
+            socket,
+            last_ping: Arc::default(),
+        }
     }
 
     /// Forwards a request to the Docker Engine and returns its response. If the response is an HTTP upgrade, bytes are
@@ -116,8 +120,7 @@ impl Engine {
     /// Pings the Docker Engine, unless a recent successful result is cached. After a failed ping, later pings use a
     /// short timeout, so that a hung engine does not delay every request for the full timeout.
     async fn ping(&self) -> Ping {
-        let cached = || self.last_ping.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = cached().clone();
+        let last = self.last_ping.lock().clone();
         let limit = match &last {
             Some(ping) if ping.error.is_some() => PING_RETRY_TIMEOUT,
             Some(ping) if ping.at.elapsed() < PING_CACHE_TIME => return ping.clone(),
@@ -125,10 +128,17 @@ impl Engine {
         };
         let (error, headers) = match self.get_buffered("/_ping", limit).await {
             Ok(response) => (None, response.headers().clone()),
-            Err(error) => (Some(error.to_string()), last.map(|ping| ping.headers).unwrap_or_default()),
+            Err(error) => (
+                Some(error.to_string()),
+                last.map(|ping| ping.headers).unwrap_or_default(),
+            ),
         };
-        let ping = Ping { at: Instant::now(), error, headers };
-        *cached() = Some(ping.clone());
+        let ping = Ping {
+            at: Instant::now(),
+            error,
+            headers,
+        };
+        *self.last_ping.lock() = Some(ping.clone());
         ping
     }
 
@@ -138,9 +148,13 @@ impl Engine {
     pub async fn add_version_headers(&self, mut response: Response<Body>) -> Response<Body> {
         let ping = self.ping().await;
         if let Some(builder) = ping.headers.get(BUILDER_VERSION_HEADER) {
-            response.headers_mut().insert(BUILDER_VERSION_HEADER, builder.clone());
+            response
+                .headers_mut()
+                .insert(BUILDER_VERSION_HEADER, builder.clone());
         }
-        let version = ping.version().filter(|it| version_number(it) < version_number(API_VERSION));
+        let version = ping
+            .version()
+            .filter(|it| version_number(it) < version_number(API_VERSION));
         if let Some(version) = version.and_then(|version| version.parse().ok()) {
             response.headers_mut().insert(API_VERSION_HEADER, version);
         }
@@ -149,7 +163,8 @@ impl Engine {
 
     /// Lists the engine's containers with the given query string. Returns `None` if the engine does not respond.
     pub async fn containers(&self, query: &str) -> Option<Response<Bytes>> {
-        self.get_if_alive(&format!("/containers/json?{query}"), LIST_TIMEOUT).await
+        self.get_if_alive(&format!("/containers/json?{query}"), LIST_TIMEOUT)
+            .await
     }
 
     /// Opens the engine's event stream, which has one JSON line per event. Returns `None` if the engine does not
@@ -159,8 +174,10 @@ impl Engine {
             return None;
         }
         let request = Request::get(format!("/events?{query}")).header("host", "docker");
-        let response =
-            timeout(REQUEST_TIMEOUT, self.send(request.body(Body::empty()).ok()?)).await.ok()?.ok()?;
+        let response = timeout(REQUEST_TIMEOUT, self.send(request.body(Body::empty()).ok()?))
+            .await
+            .ok()?
+            .ok()?;
         (response.status() == StatusCode::OK).then(|| response.into_body())
     }
 
@@ -176,7 +193,9 @@ impl Engine {
     /// Inspects a container by name, ID or unique ID prefix. If the prefix is ambiguous, fails with the names of the
     /// matching containers.
     pub async fn container(&self, name: &str) -> Result<Option<Value>, Vec<String>> {
-        let Some(response) = self.get_if_alive(&format!("/containers/{name}/json"), REQUEST_TIMEOUT).await
+        let Some(response) = self
+            .get_if_alive(&format!("/containers/{name}/json"), REQUEST_TIMEOUT)
+            .await
         else {
             return Ok(None);
         };
@@ -186,7 +205,10 @@ impl Engine {
         if !String::from_utf8_lossy(response.body()).contains(AMBIGUOUS_ID_MESSAGE) {
             return Ok(None);
         }
-        let all = self.inspect("/containers/json?all=true").await.unwrap_or_default();
+        let all = self
+            .inspect("/containers/json?all=true")
+            .await
+            .unwrap_or_default();
         let has_prefix = |found: &&Value| found["Id"].as_str().is_some_and(|id| id.starts_with(name));
         let matching = all.as_array().into_iter().flatten().filter(has_prefix);
         Err(matching.map(|found| container_name(&found["Names"][0])).collect())
@@ -234,18 +256,26 @@ impl Engine {
 
     async fn send(&self, request: Request) -> Result<Response<Body>, ApiError> {
         let not_responding = |error: &dyn std::error::Error| self.not_responding(&error.to_string());
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| not_responding(&error))?;
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|error| not_responding(&error))?;
         let handshake_result = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake_result.map_err(|error| not_responding(&error))?;
         // Drive the connection in the background. Its result can be ignored, because a connection error also fails the
         // request below or its response body.
         tokio::spawn(connection.with_upgrades());
-        let response = sender.send_request(request).await.map_err(|error| not_responding(&error))?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| not_responding(&error))?;
         Ok(response.map(Body::new))
     }
 
     fn not_responding(&self, reason: &str) -> ApiError {
-        let message = format!("the Docker Engine at {} is not responding: {reason}", self.socket.display());
+        let message = format!(
+            "the Docker Engine at {} is not responding: {reason}",
+            self.socket.display()
+        );
         ApiError::Cluster { message, retry: true }
     }
 }
@@ -258,14 +288,20 @@ impl Ping {
     /// Returns whether the Docker Engine supports the API version at the start of `path`, such as `/v1.47`. If the
     /// version is not supported, the caller removes it from the path. The engine then uses its newest API version.
     fn supports_version(&self, path: &str) -> bool {
-        let Some((requested, _)) = split_version(path) else { return false };
-        self.version().is_none_or(|newest| version_number(requested) <= version_number(newest))
+        let Some((requested, _)) = split_version(path) else {
+            return false;
+        };
+        self.version()
+            .is_none_or(|newest| version_number(requested) <= version_number(newest))
     }
 }
 
 /// Returns a container name without the leading slash that the engine adds.
 pub fn container_name(name: &Value) -> String {
-    name.as_str().unwrap_or_default().trim_start_matches('/').to_owned()
+    name.as_str()
+        .unwrap_or_default()
+        .trim_start_matches('/')
+        .to_owned()
 }
 
 /// Copies bytes in both directions with backpressure. Each direction can be closed independently.

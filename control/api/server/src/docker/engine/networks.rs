@@ -53,7 +53,11 @@ pub async fn create(
     let belongs_to_engine =
         mesh_api::decode::decode::<NetworkCreate>(&body).is_ok_and(|it| it.driver != OVERLAY);
     let request = Request::from_parts(parts, Body::from(body));
-    if belongs_to_engine { engine.proxy(request, &api.closing).await } else { Ok(next.run(request).await) }
+    if belongs_to_engine {
+        engine.proxy(request, &api.closing).await
+    } else {
+        Ok(next.run(request).await)
+    }
 }
 
 pub async fn prune(
@@ -73,12 +77,15 @@ pub async fn prune(
         return Ok(theirs);
     }
     let mut all: NetworksPruned = read(response).await?;
-    all.networks_deleted.extend(read::<NetworksPruned>(theirs).await?.networks_deleted);
+    all.networks_deleted
+        .extend(read::<NetworksPruned>(theirs).await?.networks_deleted);
     Ok(JsonResponse(all).into_response())
 }
 
 async fn read<T: serde::de::DeserializeOwned>(response: Response) -> Result<T, ApiError> {
     let body = to_bytes(response.into_body(), usize::MAX).await;
-    let body = body.map_err(|error| ApiError::BrokenBody { reason: error.to_string() })?;
+    let body = body.map_err(|error| ApiError::BrokenBody {
+        reason: error.to_string(),
+    })?;
     Ok(mesh_api::decode::decode(&body)?)
 }

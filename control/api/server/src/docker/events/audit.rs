@@ -6,10 +6,10 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use mesh_convert::event::{FilterableEvent, from_audit_record, lost_audit_records};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
+use mesh_watch::ReplicatedStore;
 
 use super::{StreamClosed, Subscriber, sleep_until};
-use crate::cluster::store::ReplicatedStore;
 
 /// Returns a future that sends new audit records to the client. If the client set `since`, first appends the records
 /// stored since that time to `past`.
@@ -20,7 +20,10 @@ pub(super) fn send_audit_events(
 ) -> impl Future<Output = Result<(), StreamClosed>> + use<> {
     // Subscribe before reading the store, so that no record is missed.
     let (mut changes, store) = (replicated.events(), replicated.store());
-    let mut last = store.audit_after(0).next_back().map_or(0, |(sequence, _)| sequence);
+    let mut last = store
+        .audit_after(0)
+        .next_back()
+        .map_or(0, |(sequence, _)| sequence);
     if let Some(since) = subscriber.since {
         past.extend(losses(&store, since, subscriber.until));
         let records = store.audit_after(0).map(|(_, record)| record);
@@ -37,7 +40,9 @@ pub(super) fn send_audit_events(
             let records: Vec<_> = store.audit_after(last).collect();
             for (sequence, record) in records {
                 if sequence > last + 1 {
-                    subscriber.emit(&lost_audit_records(sequence - last - 1, record.at)).await?;
+                    subscriber
+                        .emit(&lost_audit_records(sequence - last - 1, record.at))
+                        .await?;
                 }
                 subscriber.emit(&from_audit_record(record)).await?;
                 last = sequence;

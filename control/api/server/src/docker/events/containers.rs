@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 
 use mesh_convert::event::{self, FilterableEvent, health_name};
-use mesh_core::id::TaskId;
-use mesh_core::object::Health;
+use mesh_model::id::TaskId;
+use mesh_model::object::Health;
 use mesh_runtime::Runtime;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 use tokio::sync::broadcast::error::RecvError;
@@ -28,7 +28,12 @@ pub fn send_container_events(
     let (recorded, mut events) = runtime.container_events().follow();
     let is_in_range =
         |event: &&Arc<ContainerEvent>| subscriber.since.is_some_and(|since| event.time >= since);
-    past.extend(recorded.iter().filter(is_in_range).map(|event| event::from_container_event(event)));
+    past.extend(
+        recorded
+            .iter()
+            .filter(is_in_range)
+            .map(|event| event::from_container_event(event)),
+    );
     let mut known = health.borrow_and_update().clone();
     // Hold only a weak reference to the container runtime. A strong reference would keep the runtime's event channel
     // open forever.
@@ -74,7 +79,11 @@ async fn changed_health(
     };
     let event = |(task, health): (&TaskId, &Health)| {
         let found = tasks.iter().find(|found| found.launch.id == *task)?;
-        Some(ContainerEvent::new(ContainerAction::Health(*health), &found.launch, &found.prepared))
+        Some(ContainerEvent::new(
+            ContainerAction::Health(*health),
+            &found.launch,
+            &found.prepared,
+        ))
     };
     changed.into_iter().filter_map(event).collect()
 }

@@ -7,7 +7,7 @@ use axum::body::Body;
 use futures_util::StreamExt;
 use mesh_api::percent_encode;
 use mesh_convert::seconds_text;
-use mesh_core::time::Timestamp;
+use mesh_model::time::Timestamp;
 use mesh_rpc::clock::now;
 use mesh_runtime::docker::LABEL_OWNER;
 use serde_json::Value;
@@ -33,7 +33,12 @@ impl EngineEventForwarder {
     /// Opens the engine's event stream. `own` holds the container IDs of this node's existing tasks.
     pub async fn open(engine: Engine, own: HashSet<String>, subscriber: Subscriber) -> Self {
         let events = open_stream(&engine, &subscriber, subscriber.since).await;
-        Self { engine, subscriber, tasks: TaskContainers(own), events }
+        Self {
+            engine,
+            subscriber,
+            tasks: TaskContainers(own),
+            events,
+        }
     }
 
     /// Forwards events until the client disconnects or the time in its `until` parameter is reached. Reconnects when
@@ -63,10 +68,16 @@ impl EngineEventForwarder {
             text.extend_from_slice(&chunk);
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
-                let Ok(mut event) = serde_json::from_slice(&line) else { continue };
+                let Ok(mut event) = serde_json::from_slice(&line) else {
+                    continue;
+                };
                 if !self.tasks.matches_event(&event) {
                     add_legacy_fields(&mut event);
-                    self.subscriber.lines.send(response::line(&event)).await.map_err(|_| StreamClosed)?;
+                    self.subscriber
+                        .lines
+                        .send(response::line(&event))
+                        .await
+                        .map_err(|_| StreamClosed)?;
                 }
             }
         }
@@ -77,7 +88,10 @@ impl EngineEventForwarder {
 /// Adds the fields `id`, `status` and `from`. Clients before API 1.52 read them, and Docker 29 omits them.
 fn add_legacy_fields(event: &mut Value) {
     if event["Type"] == "container" {
-        event["from"] = event["Actor"]["Attributes"]["image"].as_str().unwrap_or_default().into();
+        event["from"] = event["Actor"]["Attributes"]["image"]
+            .as_str()
+            .unwrap_or_default()
+            .into();
     }
     if event["Type"] == "container" || event["Type"] == "image" {
         event["id"] = event["Actor"]["ID"].clone();
@@ -89,7 +103,9 @@ async fn open_stream(engine: &Engine, subscriber: &Subscriber, since: Option<Tim
     let times = [("since", since), ("until", subscriber.until)].into_iter();
     let times = times.filter_map(|(name, time)| Some(format!("{name}={}&", seconds_text(time?))));
     let filters = percent_encode(&subscriber.filters.to_json());
-    engine.events(&format!("{}filters={filters}", times.collect::<String>())).await
+    engine
+        .events(&format!("{}filters={filters}", times.collect::<String>()))
+        .await
 }
 
 /// The IDs of the containers that belong to tasks. The Docker Engine's events for these containers are not forwarded,
@@ -103,11 +119,19 @@ impl TaskContainers {
     fn matches_event(&mut self, event: &Value) -> bool {
         let attributes = &event["Actor"]["Attributes"];
         let is_container = event["Type"] == "container";
-        let container = if is_container { &event["Actor"]["ID"] } else { &attributes["container"] };
+        let container = if is_container {
+            &event["Actor"]["ID"]
+        } else {
+            &attributes["container"]
+        };
         let container = container.as_str().unwrap_or_default();
         if is_container && attributes.get(LABEL_OWNER).is_some() {
             self.0.insert(container.to_owned());
         }
-        if event["Action"] == "destroy" { self.0.remove(container) } else { self.0.contains(container) }
+        if event["Action"] == "destroy" {
+            self.0.remove(container)
+        } else {
+            self.0.contains(container)
+        }
     }
 }

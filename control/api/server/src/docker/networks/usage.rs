@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::object::{AllocatedPort, Network, Service, Task, TaskState};
 use mesh_core::store::Store;
+use mesh_model::object::{AllocatedPort, Network, Service, Task, TaskState};
 use serde_json::{Value, json};
 
 /// Returns the network's `Status`. As in Docker, the subnet's first and last address count as used.
 pub fn addresses(network: &Network, store: &Store) -> Value {
     let subnet = network.subnet;
-    let mut used: BTreeSet<IpAddr> =
-        store.network_addresses(network.id).map(|(address, _)| address).collect();
+    let mut used: BTreeSet<IpAddr> = store
+        .network_addresses(network.id)
+        .map(|(address, _)| address)
+        .collect();
     used.extend([subnet.network(), subnet.broadcast()]);
     let range = network.spec.ip_range.map_or(subnet, |range| range.cidr);
     let size = 2u64.saturating_pow((range.max_prefix_len() - range.prefix_len()).into());
@@ -23,12 +25,21 @@ pub fn addresses(network: &Network, store: &Store) -> Value {
 /// Returns the network's `Services`, each with its running tasks on all nodes.
 pub fn services(network: &Network, store: &Store) -> BTreeMap<String, Value> {
     let mut tasks = BTreeMap::<_, Vec<Value>>::new();
-    for task in store.network_tasks(network.id).filter(|task| task.status.state == TaskState::Running) {
-        tasks.entry(task.service).or_default().extend(show_task(task, network, store));
+    for task in store
+        .network_tasks(network.id)
+        .filter(|task| task.status.state == TaskState::Running)
+    {
+        tasks
+            .entry(task.service)
+            .or_default()
+            .extend(show_task(task, network, store));
     }
     let services = store.network_services(network.id).map(|service| {
         let tasks = tasks.remove(&service.id).unwrap_or_default();
-        (service.spec.name.to_string(), show_service(service, network, &tasks))
+        (
+            service.spec.name.to_string(),
+            show_service(service, network, &tasks),
+        )
     });
     services.collect()
 }
@@ -44,7 +55,10 @@ fn show_port(port: AllocatedPort) -> String {
 }
 
 fn show_task(task: &Task, network: &Network, store: &Store) -> Option<Value> {
-    let endpoint = task.endpoints.iter().find(|endpoint| endpoint.network == network.id)?;
+    let endpoint = task
+        .endpoints
+        .iter()
+        .find(|endpoint| endpoint.network == network.id)?;
     let node = store.node(task.node?)?;
     Some(json!({
         "Name": task.name(),

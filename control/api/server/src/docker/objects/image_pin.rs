@@ -1,24 +1,25 @@
 //! Pins a service's image to a digest.
 //!
 //! All tasks then run the same image even if the tag moves, and nodes can verify an image that they fetch from another
-//! node or from a registry. [`mesh_core::image::source`] decides which image a tag means.
+//! node or from a registry. [`mesh_model::image::source`] decides which image a tag means.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_api::engine::service::ServiceSpec;
 use mesh_api::mesh::ImageLookup;
 use mesh_convert::service::show_spec;
-use mesh_core::image::normalize;
-use mesh_core::image::source::{Copies, Facts, Origin, Precedence, Source, StoredCopy};
-use mesh_core::object::Service;
-use mesh_core::spec::{Role, ServiceSpec as Spec};
 use mesh_core::store::Store;
 use mesh_manager::image_finder::{self, FoundImage, Inventory};
+use mesh_model::image::normalize;
+use mesh_model::image::source::{Copies, Facts, Origin, Precedence, Source, StoredCopy};
+use mesh_model::object::Service;
+use mesh_model::spec::{Role, ServiceSpec as Spec};
 use mesh_runtime::images::registries::Login;
 use mesh_runtime::images::source::{Found, Search};
 use mesh_runtime::native::is_built_in;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -44,6 +45,21 @@ pub struct Pinned {
     pub registry_digest: Option<String>,
     /// Set if the digest comes from a worker or from an earlier pull, or cannot be determined.
     pub warning: Option<String>,
+    /// The registry's denial, if the service keeps its old digest because of one.
+    pub denial: Option<String>,
+}
+
+impl Pinned {
+    /// Fails if the registry has denied a login that came with the request. The client wants the tag's present image, and
+    /// must not receive the old one as the result.
+    pub fn check_login(&self, has_new_login: bool) -> Result<(), ApiError> {
+        let Some(denial) = self.denial.as_ref().filter(|_| has_new_login) else {
+            return Ok(());
+        };
+        Err(conflict(format!(
+            "{denial}; nothing was changed. Log in again with `meshctl login`"
+        )))
+    }
 }
 
 /// The source of a tag, and the managers' images with that tag.
@@ -58,8 +74,12 @@ pub struct Resolution {
 impl Resolution {
     /// Returns whether the managers' image with this ID is known to be newer than the service's.
     fn is_upgrade(&self, id: &str) -> bool {
-        let Some(current) = &self.current_created else { return false };
-        self.on_managers.iter().any(|image| image.copy.id == id && image.copy.created > *current)
+        let Some(current) = &self.current_created else {
+            return false;
+        };
+        self.on_managers
+            .iter()
+            .any(|image| image.copy.id == id && image.copy.created > *current)
     }
 }
 
@@ -95,18 +115,29 @@ impl Resolutions {
         login: Option<Login>,
         current: Option<&str>,
     ) -> Option<Resolution> {
-        let known =
-            KnownDigests { current: current.map(str::to_owned), planned: lookup.planned_digest.clone() };
+        let known = KnownDigests {
+            current: current.map(str::to_owned),
+            planned: lookup.planned_digest.clone(),
+        };
         let key = Question {
             reference: reference.to_owned(),
             prefer_registry: lookup.prefer_registry,
             known: known.clone(),
             login: login.as_ref().map(Login::to_json),
         };
-        let cell = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default());
-        let precedence = if lookup.prefer_registry { Precedence::Registry } else { Precedence::LocalImage };
-        let search = Search { precedence, ..Search::new(reference, login) };
-        cell.get_or_init(|| Box::pin(resolve(api, search, known))).await.clone()
+        let cell = Arc::clone(self.0.lock().entry(key).or_default());
+        let precedence = if lookup.prefer_registry {
+            Precedence::Registry
+        } else {
+            Precedence::LocalImage
+        };
+        let search = Search {
+            precedence,
+            ..Search::new(reference, login)
+        };
+        cell.get_or_init(|| Box::pin(resolve(api, search, known)))
+            .await
+            .clone()
     }
 }
 
@@ -130,19 +161,29 @@ pub async fn pin(
         refresh = true;
     }
     // The conversion of the spec reports an invalid name.
-    let Ok(reference) = normalize(wanted.image()) else { return Pinned::default() };
+    let Ok(reference) = normalize(wanted.image()) else {
+        return Pinned::default();
+    };
     let current_image = current.map(|spec| spec.task.container.image.as_str());
     if !refresh && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference)) {
-        return Pinned { image: current_image.map(str::to_owned), ..Pinned::default() };
+        return Pinned {
+            image: current_image.map(str::to_owned),
+            ..Pinned::default()
+        };
     }
     if !lookup.resolve || reference.contains('@') || is_built_in(&reference) {
         return Pinned::default();
     }
     let current_digest = current_image.and_then(|image| image.strip_prefix(&format!("{reference}@")));
-    let Some(resolution) = resolutions.get(api, &reference, lookup, login, current_digest).await else {
+    let Some(resolution) = resolutions
+        .get(api, &reference, lookup, login, current_digest)
+        .await
+    else {
         return Pinned::default();
     };
-    let Ok(manager) = api.cluster.manager() else { return Pinned::default() };
+    let Ok(manager) = api.cluster.manager() else {
+        return Pinned::default();
+    };
     choose_digest(&reference, &resolution, current_digest, &manager.store())
 }
 
@@ -159,21 +200,37 @@ pub async fn resolve(api: &ClusterApi, search: Search<'_>, known: KnownDigests) 
     }
     let mut current_created = None;
     if let Some(digest) = known.current
-        && managers.found.iter().any(|image| image.copy.origin != Origin::Local)
+        && managers
+            .found
+            .iter()
+            .any(|image| image.copy.origin != Origin::Local)
     {
-        let all =
-            [Role::Manager, Role::Worker].into_iter().flat_map(|role| image_finder::nodes(&store, role));
+        let all = [Role::Manager, Role::Worker]
+            .into_iter()
+            .flat_map(|role| image_finder::nodes(&store, role));
         let current = image_finder::query_nodes(&clients, all, &format!("{reference}@{digest}")).await;
         current_created = current.found.into_iter().map(|image| image.copy.created).max();
     }
     let found = if let Some(digest) = known.planned {
-        Found { source: Source::Registry(digest), refusal: None }
+        Found {
+            source: Source::Registry(digest),
+            refusal: None,
+        }
     } else {
         let on_managers = outdated_as_pulled(managers.copies(), current_created.as_deref());
-        let facts = Facts { on_managers, ..Facts::default() };
-        search.run_with_workers(facts, async { query(Role::Worker).await.copies() }).await
+        let facts = Facts {
+            on_managers,
+            ..Facts::default()
+        };
+        search
+            .run_with_workers(facts, async { query(Role::Worker).await.copies() })
+            .await
     };
-    Some(Resolution { found, on_managers: managers.found, current_created })
+    Some(Resolution {
+        found,
+        on_managers: managers.found,
+        current_created,
+    })
 }
 
 /// Counts a copy of unknown origin as pulled if it is older than the service's image. Registries delete old digests, so
@@ -189,21 +246,31 @@ fn outdated_as_pulled(mut copies: Vec<StoredCopy>, current_created: Option<&str>
 
 /// Returns whether a manager stores an image named `reference`. Returns `false` if this node is not a manager.
 pub async fn is_on_manager(api: &ClusterApi, reference: &str) -> bool {
-    let Some(clients) = api.cluster.node_clients() else { return false };
-    let Ok(store) = api.cluster.manager().map(|manager| manager.store()) else { return false };
+    let Some(clients) = api.cluster.node_clients() else {
+        return false;
+    };
+    let Ok(store) = api.cluster.manager().map(|manager| manager.store()) else {
+        return false;
+    };
     let managers = image_finder::nodes(&store, Role::Manager);
-    !image_finder::query_nodes(&clients, managers, reference).await.found.is_empty()
+    !image_finder::query_nodes(&clients, managers, reference)
+        .await
+        .found
+        .is_empty()
 }
 
 /// Returns the pin for the tag `reference`. `current` is the digest to which the service has pinned that tag so far.
 fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>, store: &Store) -> Pinned {
     let pinned = |digest: &str, warning| Pinned {
         image: normalize(&format!("{reference}@{digest}")).ok(),
-        registry_digest: None,
         warning,
+        ..Pinned::default()
     };
     let reason = match &resolution.found.source {
-        Source::Disputed { copy, rival: Some(rival) } => format!(
+        Source::Disputed {
+            copy,
+            rival: Some(rival),
+        } => format!(
             "{}; the workers have different images under this name (IDs {} and {rival}): specify {reference}@ID, or \
              load the image on a manager",
             resolution.found.reason(),
@@ -213,10 +280,19 @@ fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>
     };
     let from_node = |id: &str, node, why: &str| {
         let name = store.hostname(node);
-        pinned(id, Some(format!("using image {reference} from node {name} ({id}): {why} ({reason})")))
+        pinned(
+            id,
+            Some(format!(
+                "using image {reference} from node {name} ({id}): {why} ({reason})"
+            )),
+        )
     };
     let from_worker = |copy: &StoredCopy| {
-        from_node(&copy.id, copy.node, "no manager has the image, and the registry lookup failed")
+        from_node(
+            &copy.id,
+            copy.node,
+            "no manager has the image, and the registry lookup failed",
+        )
     };
     match (&resolution.found.source, current) {
         (Source::Local(copies), _) => pinned(&copies.id, None),
@@ -226,7 +302,10 @@ fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>
                 Some(&*image.copy.id) == current && image.registry_digests.contains(digest)
             };
             let kept = current.filter(|_| resolution.on_managers.iter().any(is_same));
-            Pinned { registry_digest: Some(digest.clone()), ..pinned(kept.unwrap_or(digest), None) }
+            Pinned {
+                registry_digest: Some(digest.clone()),
+                ..pinned(kept.unwrap_or(digest), None)
+            }
         }
         (Source::Worker(copy), _) if copy.origin != Origin::Pulled => from_worker(copy),
         (Source::Fallback(Copies { id, nodes, .. }), _)
@@ -236,12 +315,15 @@ fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>
             from_node(id, *node, "the registry lookup failed")
         }
         // An image that was pulled at some time may be older than the service's.
-        (_, Some(digest)) => pinned(
-            digest,
-            Some(format!(
-                "cannot resolve image {reference}: {reason}. The service keeps {reference}@{digest}"
-            )),
-        ),
+        (_, Some(digest)) => {
+            let cause = format!("cannot resolve image {reference}: {reason}");
+            let warning = format!("{cause}. The service keeps {reference}@{digest}");
+            let is_denied = resolution.found.refusal.as_ref().is_some_and(|it| it.is_denial);
+            Pinned {
+                denial: is_denied.then_some(cause),
+                ..pinned(digest, Some(warning))
+            }
+        }
         (Source::Worker(copy), None) => from_worker(copy),
         // The warning starts with the text that Docker prints when it cannot resolve an image to a digest.
         (_, None) => Pinned {
@@ -273,9 +355,17 @@ pub async fn check_replacement(
     if !replaces_task || is_built_in(image) {
         return Ok(());
     }
-    let Some(clients) = api.cluster.node_clients() else { return Ok(()) };
-    let Ok(reference) = normalize(image) else { return Ok(()) };
-    if inventory.get_or_init(|| Inventory::read(&clients, store)).await.has(&reference) {
+    let Some(clients) = api.cluster.node_clients() else {
+        return Ok(());
+    };
+    let Ok(reference) = normalize(image) else {
+        return Ok(());
+    };
+    if inventory
+        .get_or_init(|| Inventory::read(&clients, store))
+        .await
+        .has(&reference)
+    {
         return Ok(());
     }
     let login = Login::from_stored(new.spec.registry_login.expose());
@@ -294,8 +384,9 @@ pub async fn check_replacement(
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::id::NodeId;
+    use mesh_model::id::NodeId;
     use mesh_runtime::images::Digest;
+    use mesh_runtime::images::source::Refusal;
 
     use super::*;
 
@@ -323,36 +414,78 @@ mod tests {
             layers: Vec::new(),
             registry_digests: vec![digest("index")],
             collectable: false,
+            volumes: None,
         };
         let current_created = current.map(|name| if name == "older" { "2024" } else { "2026" }.to_owned());
-        let found = Found { source, refusal: None };
-        let resolution = Resolution { found, on_managers: vec![pulled], current_created };
-        choose_digest("app:1", &resolution, current.map(digest).as_deref(), &Store::default())
+        let found = Found {
+            source,
+            refusal: None,
+        };
+        let resolution = Resolution {
+            found,
+            on_managers: vec![pulled],
+            current_created,
+        };
+        choose_digest(
+            "app:1",
+            &resolution,
+            current.map(digest).as_deref(),
+            &Store::default(),
+        )
     }
 
     #[track_caller]
     fn assert_pinned(pinned: &Pinned, expected: &str, warning: &str) {
         assert_eq!(pinned.image, Some(format!("app:1@{}", digest(expected))));
-        assert_eq!(pinned.warning.as_deref().map_or("", |it| &it[..warning.len().max(1)]), warning);
+        assert_eq!(
+            pinned
+                .warning
+                .as_deref()
+                .map_or("", |it| &it[..warning.len().max(1)]),
+            warning
+        );
     }
 
     #[test]
     fn service_keeps_its_id_while_registry_serves_that_image() {
-        assert_pinned(&choose(Source::Registry(digest("index")), Some("copy")), "copy", "");
+        assert_pinned(
+            &choose(Source::Registry(digest("index")), Some("copy")),
+            "copy",
+            "",
+        );
         assert_pinned(&choose(Source::Registry(digest("index")), None), "index", "");
-        assert_pinned(&choose(Source::Registry(digest("newer")), Some("copy")), "newer", "");
+        assert_pinned(
+            &choose(Source::Registry(digest("newer")), Some("copy")),
+            "newer",
+            "",
+        );
     }
 
     #[test]
     fn registry_outage_does_not_revert_service_to_a_pulled_copy() {
-        let fallback =
-            Source::Fallback(Copies { id: digest("copy"), size: 0, nodes: vec![NodeId::from_bits(1)] });
-        assert_pinned(&choose(fallback.clone(), Some("older")), "copy", "using image app:1 from node");
+        let fallback = Source::Fallback(Copies {
+            id: digest("copy"),
+            size: 0,
+            nodes: vec![NodeId::from_bits(1)],
+        });
+        assert_pinned(
+            &choose(fallback.clone(), Some("older")),
+            "copy",
+            "using image app:1 from node",
+        );
         for source in [fallback, Source::Worker(copy(Origin::Pulled))] {
-            assert_pinned(&choose(source.clone(), Some("newer")), "newer", "cannot resolve image app:1");
+            assert_pinned(
+                &choose(source.clone(), Some("newer")),
+                "newer",
+                "cannot resolve image app:1",
+            );
             assert_pinned(&choose(source, None), "copy", "using image app:1 from node");
         }
-        assert_pinned(&choose(Source::Worker(copy(Origin::Local)), Some("older")), "copy", "using image");
+        assert_pinned(
+            &choose(Source::Worker(copy(Origin::Local)), Some("older")),
+            "copy",
+            "using image",
+        );
     }
 
     #[test]
@@ -366,9 +499,35 @@ mod tests {
     }
 
     #[test]
+    fn denied_login_from_the_request_fails_instead_of_keeping_the_old_image() {
+        let refusal = Some(Refusal {
+            is_absent: false,
+            is_denial: true,
+            message: "denied".to_owned(),
+        });
+        let found = Found {
+            source: Source::Nowhere,
+            refusal,
+        };
+        let resolution = Resolution {
+            found,
+            on_managers: Vec::new(),
+            current_created: None,
+        };
+        let pinned = choose_digest("app:1", &resolution, Some(&digest("old")), &Store::default());
+        assert!(pinned.check_login(true).is_err() && pinned.check_login(false).is_ok());
+        assert!(choose(Source::Nowhere, Some("old")).check_login(true).is_ok());
+    }
+
+    #[test]
     fn disputed_tag_is_not_pinned() {
-        let pinned =
-            choose(Source::Disputed { copy: copy(Origin::Local), rival: Some("forged".to_owned()) }, None);
+        let pinned = choose(
+            Source::Disputed {
+                copy: copy(Origin::Local),
+                rival: Some("forged".to_owned()),
+            },
+            None,
+        );
         assert_eq!(pinned.image, None);
         assert!(pinned.warning.unwrap().contains("and forged): specify app:1@ID"));
     }

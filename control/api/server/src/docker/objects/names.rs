@@ -1,6 +1,6 @@
 //! Generates random names for services that are created without one.
 
-use mesh_core::id::Entropy;
+use mesh_model::id::Entropy;
 
 const ADJECTIVES: [&str; 24] = [
     "amber", "brave", "brisk", "calm", "clever", "crisp", "daring", "eager", "fresh", "gentle", "happy",
@@ -62,7 +62,7 @@ mod tests {
         let mut entropy = Fixed(0);
         for _ in 0..600 {
             let name = random(&mut entropy);
-            assert!(name.parse::<mesh_core::name::Name>().is_ok(), "{name}");
+            assert!(name.parse::<mesh_model::name::Name>().is_ok(), "{name}");
         }
     }
 }

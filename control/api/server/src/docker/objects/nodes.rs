@@ -10,16 +10,16 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::{Node as WireNode, NodeSpec};
 use mesh_convert::node::{self, View};
 use mesh_core::command::{Refusal, remove_node, update_node};
-use mesh_core::object::Node;
-use mesh_core::spec::{NodeSpec as CoreSpec, Role};
 use mesh_core::store::Store;
+use mesh_model::object::Node;
+use mesh_model::spec::{NodeSpec as CoreSpec, Role};
 use mesh_rpc::clock::now;
+use mesh_watch::ReplicatedStore;
 use tokio::time::timeout;
 
 use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
 use crate::cluster::nodes::find_for_removal;
-use crate::cluster::store::ReplicatedStore;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params, Path};
 
@@ -40,12 +40,16 @@ pub async fn list(
     let store = replicated.read().await?;
     let view = View::new(replicated.peers(), &store);
     let wanted = store.nodes().filter(|node| matches(node, &filters));
-    Ok(JsonResponse(wanted.map(|found| node::show(found, &view)).collect()))
+    Ok(JsonResponse(
+        wanted.map(|found| node::show(found, &view)).collect(),
+    ))
 }
 
 fn matches(node: &Node, filters: &Filters) -> bool {
     filters.any("id", |id| node.id.to_string().starts_with(id.as_str()))
-        && filters.any("name", |name| node.description.hostname.starts_with(name.as_str()))
+        && filters.any("name", |name| {
+            node.description.hostname.starts_with(name.as_str())
+        })
         && filters.any("role", |role| node.spec.role.as_str() == role)
         && filters.any("membership", |membership| membership == "accepted")
         && filters.labels("label", &node.description.engine.labels())
@@ -60,7 +64,10 @@ pub async fn inspect(
     let replicated = api.cluster.manager()?;
     let store = replicated.read().await?;
     let found = store.find_node(&id).map_err(Refusal::from)?;
-    Ok(JsonResponse(node::show(found, &View::new(replicated.peers(), &store))))
+    Ok(JsonResponse(node::show(
+        found,
+        &View::new(replicated.peers(), &store),
+    )))
 }
 
 /// Handles `POST /nodes/ID/update`.
@@ -76,7 +83,10 @@ pub async fn update(
     let reachable = replicated.reachable_managers().await;
     commit(replicated.as_ref(), |store, _| {
         let id = store.find_node(&id).map_err(Refusal::from)?.id;
-        Ok(((), update_node(store, id, version, spec.clone(), &reachable, now())?))
+        Ok((
+            (),
+            update_node(store, id, version, spec.clone(), &reachable, now())?,
+        ))
     })
     .await?;
     Ok(StatusCode::OK)
@@ -117,10 +127,18 @@ async fn demote_before_removal(replicated: &dyn ReplicatedStore, reference: &str
     }
     let reachable = replicated.reachable_managers().await;
     commit(replicated, |store, _| {
-        let node =
-            store.node(id).ok_or_else(|| ApiError::NotFound { kind: "node", reference: id.to_string() })?;
-        let spec = CoreSpec { role: Role::Worker, ..node.spec.clone() };
-        Ok(((), update_node(store, id, node.meta.version, spec, &reachable, now())?))
+        let node = store.node(id).ok_or_else(|| ApiError::NotFound {
+            kind: "node",
+            reference: id.to_string(),
+        })?;
+        let spec = CoreSpec {
+            role: Role::Worker,
+            ..node.spec.clone()
+        };
+        Ok((
+            (),
+            update_node(store, id, node.meta.version, spec, &reachable, now())?,
+        ))
     })
     .await?;
     let gone = async {

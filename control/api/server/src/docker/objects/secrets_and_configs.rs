@@ -9,8 +9,8 @@ use mesh_api::engine::content::{Content as WireContent, ContentSpec};
 use mesh_api::engine::filter::Filters;
 use mesh_convert::content;
 use mesh_core::command::{Refusal, create_content, remove_content, update_content};
-use mesh_core::content::Content;
 use mesh_core::store::ContentKind;
+use mesh_model::content::Content;
 use mesh_rpc::clock::now;
 
 use crate::cluster::ClusterApi;
@@ -36,7 +36,9 @@ pub async fn list<K: ContentKind>(
 /// alternatives, so one match among them is enough. All `label` filters must match.
 fn matches<K: ContentKind>(content: &Content<K>, filters: &Filters) -> bool {
     let name = content.spec.name.as_str();
-    let named = ["id", "name", "names"].into_iter().filter_map(|filter| Some((filter, filters.get(filter)?)));
+    let named = ["id", "name", "names"]
+        .into_iter()
+        .filter_map(|filter| Some((filter, filters.get(filter)?)));
     let mut named = named.peekable();
     let is_selected = named.peek().is_none()
         || named.any(|(filter, values)| {
@@ -59,7 +61,13 @@ pub async fn create<K: ContentKind>(
         Ok(create_content::<K>(store, spec.clone(), now(), entropy)?)
     });
     let id = result.await?.to_string();
-    Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id, ..CreateResponse::default() })))
+    Ok((
+        StatusCode::CREATED,
+        JsonResponse(CreateResponse {
+            id,
+            ..CreateResponse::default()
+        }),
+    ))
 }
 
 pub async fn inspect<K: ContentKind>(
@@ -82,8 +90,15 @@ pub async fn update<K: ContentKind>(
     let (labels, data) = content::update(&wanted)?;
     commit(replicated.as_ref(), |store, _| {
         let found = K::table(store).find(&id).map_err(Refusal::from)?.id;
-        let result =
-            update_content(store, found, version, &wanted.name, data.as_ref(), labels.clone(), now())?;
+        let result = update_content(
+            store,
+            found,
+            version,
+            &wanted.name,
+            data.as_ref(),
+            labels.clone(),
+            now(),
+        )?;
         Ok(((), result))
     })
     .await?;

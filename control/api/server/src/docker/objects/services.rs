@@ -1,5 +1,6 @@
 //! Handlers that create, list, inspect, update, rebalance and delete services.
 
+use std::cell;
 use std::sync::Arc;
 
 use axum::Json as JsonResponse;
@@ -16,13 +17,16 @@ use mesh_core::command::{
     Refusal, create_service, promote_canary, rebalance_service, remove_service, rollback_service, run_job,
     update_service, volume_warnings,
 };
-use mesh_core::id::{Entropy, ServiceId};
-use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
-use mesh_core::object::{Service, TaskCause};
-use mesh_core::secret::SecretString;
-use mesh_core::spec::ServiceSpec as Spec;
+use mesh_core::features::{access, data, database_ports, policy, routes};
+use mesh_core::status;
+use mesh_core::status::ambiguous_names;
+use mesh_core::status::ambiguous_names::AmbiguousName;
 use mesh_core::store::{Object, Store, Transaction, Write};
-use mesh_core::{access, policy, routes};
+use mesh_model::id::{Entropy, ServiceId};
+use mesh_model::label::{ALLOW, CLIENTS, EGRESS};
+use mesh_model::object::{Service, TaskCause};
+use mesh_model::secret::SecretString;
+use mesh_model::spec::ServiceSpec as Spec;
 use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
 use tokio::sync::OnceCell;
@@ -48,8 +52,15 @@ pub async fn create(
     let replicated = api.cluster.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let pinned =
-        image_pin::pin(&api, &Resolutions::default(), &image_lookup(&params), &mut wanted, None, login).await;
+    let pinned = image_pin::pin(
+        &api,
+        &Resolutions::default(),
+        &image_lookup(&params),
+        &mut wanted,
+        None,
+        login,
+    )
+    .await;
     let before = replicated.store();
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
@@ -61,9 +72,19 @@ pub async fn create(
     })
     .await?;
     let store = replicated.store();
-    let warnings: Vec<_> = pinned.warning.into_iter().chain(change_warnings(&before, &store, id)).collect();
+    let warnings: Vec<_> = pinned
+        .warning
+        .into_iter()
+        .chain(change_warnings(&before, &store, id, &cell::OnceCell::new()))
+        .collect();
     let warnings = Some(warnings).filter(|all| !all.is_empty());
-    Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
+    Ok((
+        StatusCode::CREATED,
+        JsonResponse(CreateResponse {
+            id: id.to_string(),
+            warnings,
+        }),
+    ))
 }
 
 /// Reads the parameters `noResolveImage`, and `refreshImage`, which resolves even an unchanged image name again.
@@ -76,13 +97,23 @@ fn image_lookup(params: &Params) -> ImageLookup {
 }
 
 /// Returns the warnings for a user whose request for the service `id` has changed the store from `before` to `store`.
-pub fn change_warnings(before: &Store, store: &Store, id: ServiceId) -> Vec<String> {
-    let Some(new) = store.service(id) else { return Vec::new() };
+/// The calls for one `store` can share `ambiguous_names`, which holds the result of [`mesh_core::status::ambiguous_names::find`].
+pub fn change_warnings(
+    before: &Store,
+    store: &Store,
+    id: ServiceId,
+    ambiguous_names: &cell::OnceCell<Vec<AmbiguousName>>,
+) -> Vec<String> {
+    let Some(new) = store.service(id) else {
+        return Vec::new();
+    };
     let old = before.service(id).map(AsRef::as_ref);
     let labels = &new.spec.labels;
     let mut all: Vec<_> = service::warnings(&service::show_spec(&new.spec)).collect();
     all.extend(
-        policy::unknown_callers(store, labels.parsed()).iter().map(|name| unknown_caller_warning(name)),
+        policy::unknown_callers(store, labels.parsed())
+            .iter()
+            .map(|name| unknown_caller_warning(name)),
     );
     for name in policy::services_in_egress(store, labels.parsed()) {
         all.push(format!(
@@ -97,10 +128,18 @@ pub fn change_warnings(before: &Store, store: &Store, id: ServiceId) -> Vec<Stri
             "label {CLIENTS}: the service publishes no ports; to restrict other services, use {ALLOW}"
         ));
     }
+    if old.is_none_or(|old| old.spec.task.networks != new.spec.task.networks) {
+        let names = ambiguous_names.get_or_init(|| ambiguous_names::find(store));
+        let own = names
+            .iter()
+            .filter(|it| it.askers.contains(&new.spec.name) || it.owners.contains(&new.spec.name));
+        all.extend(own.map(|it| format!("{it}; {}", it.remedy())));
+    }
+    all.extend(database_ports::database_notice(store, old, new));
     all.extend(volume_warnings(store, old, new));
     all.extend(routes::warnings(before, store, new));
-    all.extend(old.and_then(|old| before.anonymous_volume_warning(old, &new.spec)));
-    all.extend(old.and_then(|old| store.undelivered_change_warning(old, new)));
+    all.extend(old.and_then(|old| data::anonymous_volume_warning(before, old, &new.spec)));
+    all.extend(old.and_then(|old| status::undelivered_change_warning(store, old, new)));
     all
 }
 
@@ -114,7 +153,10 @@ pub fn has_name(body: &[u8]) -> bool {
 /// `forward.rs`. Returns `None` if the body is invalid.
 pub fn encode_spec(body: &[u8], store: &Store) -> Option<Vec<u8>> {
     // Use a placeholder name, because the request may have none and the conversion requires one.
-    let wanted = ServiceSpec { name: "unnamed".to_owned(), ..mesh_api::decode::decode(body).ok()? };
+    let wanted = ServiceSpec {
+        name: "unnamed".to_owned(),
+        ..mesh_api::decode::decode(body).ok()?
+    };
     Some(mesh_encoding::encode(&service::spec(&wanted, store).ok()?))
 }
 
@@ -151,9 +193,15 @@ pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Respo
     let store = replicated.read().await?;
     let matching = store.services().filter(|found| matches(found, &filters));
     let show = |found: &Arc<Service>| WireService {
-        service_status: with_status.then(|| service_status::counts(found, &store)),
-        obstacle: with_obstacles.then(|| service::show_obstacle(found, &store)).flatten(),
-        last_kill_index: if with_status { last_kill_index(found, &store) } else { 0 },
+        service_status: with_status.then(|| mesh_status::service::counts(found, &store)),
+        obstacle: with_obstacles
+            .then(|| service::show_obstacle(found, &store))
+            .flatten(),
+        last_kill_index: if with_status {
+            last_kill_index(found, &store)
+        } else {
+            0
+        },
         ..service::show(found, &store)
     };
     response::list(matching.map(show)).await
@@ -170,7 +218,9 @@ const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"
 
 fn matches(service: &Service, filters: &Filters) -> bool {
     filters.any("id", |id| service.id.to_string().starts_with(id.as_str()))
-        && filters.any("name", |name| service.spec.name.as_str().starts_with(name.as_str()))
+        && filters.any("name", |name| {
+            service.spec.name.as_str().starts_with(name.as_str())
+        })
         && filters.any("mode", |wanted| wanted == mode::filter_name(service.spec.mode))
         && filters.labels("label", &service.spec.labels)
 }
@@ -204,7 +254,10 @@ pub async fn update(
     let replicated = api.cluster.manager()?;
     let version = params.version("service")?;
     check_update(&params)?;
-    let (given, is_rollback) = (login_of(&headers, &wanted)?, params.text("rollback") == "previous");
+    let (given, is_rollback) = (
+        login_of(&headers, &wanted)?,
+        params.text("rollback") == "previous",
+    );
     // Keep the service's stored registry credentials unless the request supplies new credentials.
     let registry_login = |found: &Service| match &given {
         Some(login) => stored_login(login),
@@ -229,6 +282,7 @@ pub async fn update(
             login,
         )
         .await;
+        pinned.check_login(given.is_some())?;
     }
     let build = |store: &Store| -> Result<_, ApiError> {
         let found = store.find_service(&id).map_err(Refusal::from)?;
@@ -258,10 +312,13 @@ pub async fn update(
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
         let restored = old.previous_spec.iter().filter(|_| is_rollback);
         warnings.extend(restored.flat_map(|previous| access::rollback_warnings(previous, &new.spec)));
-        warnings.extend(change_warnings(&store, &after, new.id));
+        warnings.extend(change_warnings(&store, &after, new.id, &cell::OnceCell::new()));
     }
     let warnings = Some(warnings).filter(|all| !all.is_empty());
-    Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
+    Ok(JsonResponse(CreateResponse {
+        warnings,
+        ..CreateResponse::default()
+    }))
 }
 
 /// Fails if `transaction` would replace a running task by one whose image does not exist. `bypass` is the command
@@ -273,7 +330,10 @@ async fn check_new_image(
     bypass: &str,
 ) -> Result<(), ApiError> {
     for write in &transaction.writes {
-        if let Write::Put { object: Object::Service(new), .. } = write
+        if let Write::Put {
+            object: Object::Service(new),
+            ..
+        } = write
             && let Some(old) = store.service(new.id)
             && new.spec.task.container.image != old.spec.task.container.image
         {
@@ -286,19 +346,25 @@ async fn check_new_image(
 /// Returns the spec whose registry credentials an update reuses. This is the previous spec if `params` has
 /// `registryAuthFrom=previous-spec`, and otherwise the current spec.
 fn spec_with_login<'a>(service: &'a Service, params: &Params) -> &'a Spec {
-    let previous =
-        service.previous_spec.as_deref().filter(|_| params.text("registryAuthFrom") == "previous-spec");
+    let previous = service
+        .previous_spec
+        .as_deref()
+        .filter(|_| params.text("registryAuthFrom") == "previous-spec");
     previous.unwrap_or(&service.spec)
 }
 
 /// Fails if the `rollback` or `registryAuthFrom` parameter has an unknown value.
 fn check_update(params: &Params) -> Result<(), ApiError> {
-    for (name, known) in
-        [("rollback", ["", "none", "previous"]), ("registryAuthFrom", ["", "spec", "previous-spec"])]
-    {
+    for (name, known) in [
+        ("rollback", ["", "none", "previous"]),
+        ("registryAuthFrom", ["", "spec", "previous-spec"]),
+    ] {
         let text = params.text(name);
         if !known.contains(&text) {
-            return Err(ApiError::field(name, format!("{text:?}: expected {} or {}", known[1], known[2])));
+            return Err(ApiError::field(
+                name,
+                format!("{text:?}: expected {} or {}", known[1], known[2]),
+            ));
         }
     }
     Ok(())
@@ -319,7 +385,10 @@ pub async fn rebalance(
     let replicated = api.cluster.manager()?;
     let wanted = params.number("parallelism")?.unwrap_or(1);
     let parallelism = u32::try_from(wanted).map_err(|_| {
-        ApiError::field("parallelism", format!("{wanted} exceeds the maximum of {}", u32::MAX))
+        ApiError::field(
+            "parallelism",
+            format!("{wanted} exceeds the maximum of {}", u32::MAX),
+        )
     })?;
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?.id;
@@ -335,7 +404,11 @@ pub async fn rebalance(
 /// is scaled to zero or is still running.
 pub async fn run(State(api): State<ClusterApi>, Path(id): Path) -> Result<JsonResponse<JobStatus>, ApiError> {
     let job = commit(api.cluster.manager()?.as_ref(), |store, _| {
-        Ok(run_job(store, store.find_service(&id).map_err(Refusal::from)?.id, now())?)
+        Ok(run_job(
+            store,
+            store.find_service(&id).map_err(Refusal::from)?.id,
+            now(),
+        )?)
     })
     .await?;
     Ok(JsonResponse(service_status::show_job(job)))

@@ -10,16 +10,25 @@ use mesh_api::engine::filter::{FilterError, Filters};
 use mesh_api::engine::task::Task as WireTask;
 use mesh_convert::task;
 use mesh_core::command::Refusal;
-use mesh_core::object::{Task, TaskState};
+use mesh_core::status;
 use mesh_core::store::Store;
+use mesh_model::object::{Task, TaskState};
 
 use crate::cluster::ClusterApi;
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
 use crate::http::response;
 
-const FILTERS: [&str; 8] =
-    ["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
+const FILTERS: [&str; 8] = [
+    "id",
+    "name",
+    "label",
+    "service",
+    "node",
+    "desired-state",
+    "_up-to-date",
+    "runtime",
+];
 
 /// Handles `GET /tasks`.
 pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Response, ApiError> {
@@ -27,7 +36,10 @@ pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Respo
     let filters = params.filters(&FILTERS)?;
     let store = replicated.read().await?;
     let wanted = TaskFilter::read(filters, &store)?;
-    let found = wanted.candidates(&store).into_iter().filter(|task| wanted.matches(task, &store));
+    let found = wanted
+        .candidates(&store)
+        .into_iter()
+        .filter(|task| wanted.matches(task, &store));
     response::list(found.map(|found| task::show(found, &store))).await
 }
 
@@ -44,19 +56,25 @@ pub async fn inspect(
 /// The filters of a task list, with service and node names resolved to IDs.
 struct TaskFilter {
     filters: Filters,
-    services: Option<BTreeSet<mesh_core::id::ServiceId>>,
-    nodes: Option<BTreeSet<mesh_core::id::NodeId>>,
+    services: Option<BTreeSet<mesh_model::id::ServiceId>>,
+    nodes: Option<BTreeSet<mesh_model::id::NodeId>>,
     up_to_date: Option<bool>,
 }
 
 impl TaskFilter {
     fn read(filters: Filters, store: &Store) -> Result<Self, ApiError> {
         let refused = |name: &str, value: &str| {
-            ApiError::from(FilterError::Value { name: name.to_owned(), value: value.to_owned() })
+            ApiError::from(FilterError::Value {
+                name: name.to_owned(),
+                value: value.to_owned(),
+            })
         };
         let values = |name: &str| filters.get(name).into_iter().flatten();
-        let is_state =
-            |text: &str| TaskState::ALL.iter().any(|state| state.as_str().eq_ignore_ascii_case(text));
+        let is_state = |text: &str| {
+            TaskState::ALL
+                .iter()
+                .any(|state| state.as_str().eq_ignore_ascii_case(text))
+        };
         if let Some(bad) = values("desired-state").find(|text| !is_state(text)) {
             return Err(refused("desired-state", bad));
         }
@@ -66,7 +84,9 @@ impl TaskFilter {
         }
         let service = |text: &String| store.find_service(text).map(|found| found.id);
         let node = |text: &String| store.find_node(text).map(|found| found.id);
-        let services = filters.get("service").map(|texts| texts.iter().map(service).collect());
+        let services = filters
+            .get("service")
+            .map(|texts| texts.iter().map(service).collect());
         let nodes = filters.get("node").map(|texts| texts.iter().map(node).collect());
         Ok(Self {
             services: services.transpose().map_err(Refusal::Lookup)?,
@@ -88,15 +108,19 @@ impl TaskFilter {
     }
 
     fn matches(&self, found: &Task, store: &Store) -> bool {
-        let current = |wanted: bool| store.is_outdated(found) != wanted;
+        let current = |wanted: bool| status::is_task_outdated(store, found) != wanted;
         let on_node = |nodes: &BTreeSet<_>| found.node.is_some_and(|node| nodes.contains(&node));
         self.nodes.as_ref().is_none_or(on_node)
             && self.up_to_date.is_none_or(current)
-            && self.filters.any("id", |id| found.id.to_string().starts_with(id.as_str()))
-            && self.filters.any("name", |name| found.name().starts_with(name.as_str()))
             && self
                 .filters
-                .any("desired-state", |state| task::desired_state_name(found).eq_ignore_ascii_case(state))
+                .any("id", |id| found.id.to_string().starts_with(id.as_str()))
+            && self
+                .filters
+                .any("name", |name| found.name().starts_with(name.as_str()))
+            && self.filters.any("desired-state", |state| {
+                task::desired_state_name(found).eq_ignore_ascii_case(state)
+            })
             && self.filters.any("runtime", |runtime| runtime == "container")
             && self.filters.labels("label", &labels(found, store))
     }
@@ -104,8 +128,14 @@ impl TaskFilter {
 
 /// Returns the labels that a `label` filter matches: those of the task's service and those of its container.
 fn labels(task: &Task, store: &Store) -> Map {
-    let service = store.service(task.service).map(|service| service.spec.labels.to_map());
-    service.unwrap_or_default().into_iter().chain(task.spec.container.labels.clone()).collect()
+    let service = store
+        .service(task.service)
+        .map(|service| service.spec.labels.to_map());
+    service
+        .unwrap_or_default()
+        .into_iter()
+        .chain(task.spec.container.labels.clone())
+        .collect()
 }
 
 #[cfg(test)]
@@ -122,14 +152,27 @@ mod tests {
     #[test]
     fn desired_state_filter_is_case_insensitive() {
         for state in TaskState::ALL {
-            let task = Task { desired_state: state, ..samples::task(1, 1) };
+            let task = Task {
+                desired_state: state,
+                ..samples::task(1, 1)
+            };
             for word in [state.as_str().to_owned(), state.as_str().to_uppercase()] {
                 assert!(wanted(&word).unwrap().matches(&task, &Store::default()), "{word}");
             }
-            let other = if state == TaskState::Running { "shutdown" } else { "Running" };
-            assert!(!wanted(other).unwrap().matches(&task, &Store::default()), "{state}");
+            let other = if state == TaskState::Running {
+                "shutdown"
+            } else {
+                "Running"
+            };
+            assert!(
+                !wanted(other).unwrap().matches(&task, &Store::default()),
+                "{state}"
+            );
         }
-        let run = Task { job_iteration: Some(1), ..samples::task(1, 1) };
+        let run = Task {
+            job_iteration: Some(1),
+            ..samples::task(1, 1)
+        };
         assert!(
             wanted("Complete").unwrap().matches(&run, &Store::default()),
             "a job's task should match the desired state Complete"

@@ -31,12 +31,17 @@ pub async fn attach(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     if params.flag("logs") {
-        return Err(ApiError::unsupported("logs", "use /containers/ID/logs to read earlier output"));
+        return Err(ApiError::unsupported(
+            "logs",
+            "use /containers/ID/logs to read earlier output",
+        ));
     }
     if let RunState::Exited { .. } = container.state {
         return Err(conflict("You cannot attach to a stopped container".to_owned()));
     }
-    let Attachment { mut input, output, .. } = api.backend.runtime()?.attach(&container.launch.id).await?;
+    let Attachment {
+        mut input, output, ..
+    } = api.backend.runtime()?.attach(&container.launch.id).await?;
     let (to_container, mut chunks) = mpsc::channel::<Bytes>(1);
     if let Some(mut input) = input.take_if(|_| params.flag("stdin")) {
         tokio::spawn(async move {
@@ -49,17 +54,23 @@ pub async fn attach(
     }
     let tty = container.launch.options.tty;
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
-    let output = output.take_while(|chunk| ready(chunk.is_ok())).filter_map(move |chunk| {
-        // Keep `input` alive until the client disconnects, even if it is unused. Dropping it would close the
-        // container's stdin.
-        let _unused = &input;
-        let (kind, data) = match chunk {
-            Ok((OutputStream::Stdout, data)) if stdout => (FrameKind::Stdout, data),
-            Ok((OutputStream::Stderr, data)) if stderr => (FrameKind::Stderr, data),
-            _ => return ready(None),
-        };
-        ready(Some(Ok::<Bytes, Infallible>(if tty { data } else { frames::encode(kind, &data).into() })))
-    });
+    let output = output
+        .take_while(|chunk| ready(chunk.is_ok()))
+        .filter_map(move |chunk| {
+            // Keep `input` alive until the client disconnects, even if it is unused. Dropping it would close the
+            // container's stdin.
+            let _unused = &input;
+            let (kind, data) = match chunk {
+                Ok((OutputStream::Stdout, data)) if stdout => (FrameKind::Stdout, data),
+                Ok((OutputStream::Stderr, data)) if stderr => (FrameKind::Stderr, data),
+                _ => return ready(None),
+            };
+            ready(Some(Ok::<Bytes, Infallible>(if tty {
+                data
+            } else {
+                frames::encode(kind, &data).into()
+            })))
+        });
     let output = Body::from_stream(output);
     Ok(match take_upgrade(&mut request) {
         Some(upgrade) => switch_protocols(upgrade, to_container, output, tty),
@@ -73,7 +84,12 @@ pub async fn resize(
     Extension(container): Extension<ExistingTask>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    set_terminal_size(&*api.backend.runtime()?, &container.launch, requested_size(&params)?).await?;
+    set_terminal_size(
+        &*api.backend.runtime()?,
+        &container.launch,
+        requested_size(&params)?,
+    )
+    .await?;
     Ok(StatusCode::OK)
 }
 
@@ -89,6 +105,13 @@ pub async fn set_terminal_size(
     if !container.options.tty {
         return Err(no_terminal());
     }
-    let resize = runtime.attach(&container.id).await?.resize.ok_or_else(no_terminal)?;
-    resize(size).map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })
+    let resize = runtime
+        .attach(&container.id)
+        .await?
+        .resize
+        .ok_or_else(no_terminal)?;
+    resize(size).map_err(|error| ApiError::Cluster {
+        message: error.to_string(),
+        retry: false,
+    })
 }

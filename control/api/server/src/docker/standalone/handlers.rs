@@ -10,11 +10,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryFutureExt, stream};
 use mesh_api::engine::container::{ContainerCreated, ContainerWait};
 use mesh_convert::standalone::{name as container_name, new_container};
-use mesh_core::id::{Entropy, TaskId};
-use mesh_core::store::{LookupError, ObjectKind};
+use mesh_core::store::LookupError;
+use mesh_model::id::{Entropy, TaskId};
+use mesh_model::object::ObjectKind;
+use mesh_node_service::ServiceError;
+use mesh_node_service::containers::{self, find_task, is_running};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 use mesh_runtime::native::is_built_in;
@@ -28,7 +31,7 @@ use tracing::Instrument;
 
 use super::attach::set_terminal_size;
 use crate::docker::DockerApi;
-use crate::docker::containers::{self, WaitCondition, find_task, is_running};
+use crate::docker::containers::WaitCondition;
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Json, Params};
 use crate::http::response;
@@ -36,20 +39,28 @@ use crate::http::response;
 /// The exit status that is reported for a container that was removed before it ran, as in `docker run`.
 const EXIT_CODE_NEVER_RAN: i32 = 125;
 
-/// Looks up a standalone container on this node by name, ID or ID prefix. Returns `None` if there is no match. On a
-/// manager, fails if `name` is an ID prefix that also matches a task in the store.
+/// Looks up a standalone container on this node by name, ID or ID prefix. Returns `None` if there is no match. Fails
+/// if `name` is an ID prefix of several local containers, or on a manager if it also matches a task in the store.
 pub async fn find(api: &DockerApi, name: &str) -> Result<Option<ExistingTask>, ApiError> {
-    let found = containers::find(api, name).await.ok().map(|(_, found)| found);
+    let found = match containers::find(&api.node, name).await {
+        Ok((_, found)) => Some(found),
+        Err(ServiceError::Ambiguous(error)) => return Err(ApiError::no_container(name, error)),
+        Err(_) => None,
+    };
     // The handlers for tasks serve a debug container, because they work on both runtimes.
     let found = found.filter(|found| found.launch.debug_target().is_none());
-    let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else { return Ok(None) };
+    let Some(mut found) = found.filter(|found| found.launch.standalone.is_some()) else {
+        return Ok(None);
+    };
     // Wait for a pending start. The container can write output before the runtime records it as running. A client that
     // reacts to that output, for example with `kill`, would otherwise get a "not running" error.
     if found.state == RunState::Prepared
         && let Ok(containers) = api.backend.standalone()
     {
         containers.wait_for_start(found.launch.id).await;
-        let Some(current) = containers.task(found.launch.id).await else { return Ok(None) };
+        let Some(current) = containers.task(found.launch.id).await else {
+            return Ok(None);
+        };
         found = current;
     }
     if found.launch.name != name.trim_start_matches('/')
@@ -61,7 +72,11 @@ pub async fn find(api: &DockerApi, name: &str) -> Result<Option<ExistingTask>, A
             Err(LookupError::NotFound { .. }) => return Ok(Some(found)),
         };
         ids.push(found.launch.name);
-        let error = LookupError::Ambiguous { kind: ObjectKind::Container, text: name.to_owned(), ids };
+        let error = LookupError::Ambiguous {
+            kind: ObjectKind::Container,
+            text: name.to_owned(),
+            ids,
+        };
         return Err(ApiError::no_container(name, error));
     }
     Ok(Some(found))
@@ -82,8 +97,14 @@ pub async fn create(
     if !is_built_in(&new.spec.image) {
         api.backend.images().inspect(&new.spec.image).await?;
     }
-    let id = run_to_completion(containers.create(name, new)).await?;
-    Ok((StatusCode::CREATED, JsonResponse(ContainerCreated { id, warnings: Some(Vec::new()) })))
+    let id = run_to_completion(containers.create(name, new).err_into()).await?;
+    Ok((
+        StatusCode::CREATED,
+        JsonResponse(ContainerCreated {
+            id,
+            warnings: Some(Vec::new()),
+        }),
+    ))
 }
 
 /// Runs `work` to its end even if the client disconnects.
@@ -91,7 +112,10 @@ async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {
     let result = tokio::spawn(work.in_current_span()).await;
-    result.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: false })?
+    result.map_err(|error| ApiError::Cluster {
+        message: error.to_string(),
+        retry: false,
+    })?
 }
 
 /// Handles `POST /containers/ID/start`. A `--rm` container that fails to start is removed.
@@ -106,14 +130,19 @@ pub async fn start(
     }
     let containers = api.backend.standalone()?;
     if let Some(size) = container.launch.standalone.and_then(|it| it.terminal_size) {
-        set_terminal_size(&*containers.runtime, &container.launch, size).await?;
+        set_terminal_size(containers.runtime(), &container.launch, size).await?;
     }
     run_to_completion(async move {
         let id = container.launch.id;
-        let Err(error) = containers.start(id).await else { return Ok(StatusCode::NO_CONTENT) };
+        let Err(error) = containers.start(id).await else {
+            return Ok(StatusCode::NO_CONTENT);
+        };
         // The container failed to start. Remove it if it was created with `--rm` and has never run. The second check is
         // needed because the start also fails if a concurrent request has already started the container.
-        let is_prepared = containers.task(id).await.is_some_and(|it| it.state == RunState::Prepared);
+        let is_prepared = containers
+            .task(id)
+            .await
+            .is_some_and(|it| it.state == RunState::Prepared);
         if is_prepared && container.launch.standalone.is_some_and(|it| it.auto_remove) {
             containers.remove(&container).await?;
         }
@@ -139,14 +168,20 @@ pub async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
     let signal = match params.text("signal") {
-        "" => container.launch.stop_signal.or(container.image.config.stop_signal).unwrap_or(SIGTERM),
+        "" => container
+            .launch
+            .stop_signal
+            .or(container.image.config.stop_signal)
+            .unwrap_or(SIGTERM),
         text => signal_number(text)
             .ok_or_else(|| ApiError::field("signal", format!("{text:?} is not a signal")))?,
     };
     let grace = if params.text("t").starts_with('-') {
         Duration::MAX
     } else {
-        params.number("t")?.map_or(container.launch.stop_grace_period, Duration::from_secs)
+        params
+            .number("t")?
+            .map_or(container.launch.stop_grace_period, Duration::from_secs)
     };
     let containers = api.backend.standalone()?;
     run_to_completion(async move {
@@ -154,7 +189,7 @@ pub async fn stop(
         let mut exit = Exit::watch(&api, &container)?;
         // Send the stop signal, and wait up to the grace period for the container to exit. Skip the wait if sending
         // fails, which happens if the container has already exited.
-        if containers.runtime.signal(&id, signal).await.is_ok() {
+        if containers.runtime().signal(&id, signal).await.is_ok() {
             let _timed_out = timeout(grace, exit.wait(false)).await;
         }
         containers.terminate(&container).await?;
@@ -176,7 +211,7 @@ pub async fn remove(
         )));
     }
     let containers = api.backend.standalone()?;
-    run_to_completion(async move { containers.remove(&container).await }).await?;
+    run_to_completion(async move { Ok(containers.remove(&container).await?) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -193,10 +228,21 @@ pub async fn wait(
     // Wait inside the body stream, so that the response headers are sent at once. Clients take the headers as
     // confirmation that the wait has begun.
     let body = stream::once(async move {
-        let code = if returns_at_once { 0 } else { exit.wait(until_removed).await };
-        Ok::<_, Infallible>(format!("{}\n", json!(ContainerWait { status_code: code.into() })))
+        let code = if returns_at_once {
+            0
+        } else {
+            exit.wait(until_removed).await
+        };
+        Ok::<_, Infallible>(format!(
+            "{}\n",
+            json!(ContainerWait {
+                status_code: code.into()
+            })
+        ))
     });
-    Ok(response::json(Body::from_stream(body.take_until(response::closed(api.closing)))))
+    Ok(response::json(Body::from_stream(
+        body.take_until(response::closed(api.closing)),
+    )))
 }
 
 /// A watcher that waits for one container to exit or to be removed.
@@ -212,7 +258,13 @@ impl Exit {
     fn watch(api: &DockerApi, container: &ExistingTask) -> Result<Self, ApiError> {
         let (past, events) = api.backend.runtime()?.container_events().follow();
         let container_id = container.prepared.container_id.clone();
-        let mut exit = Self { api: api.clone(), task: container.launch.id, container_id, events, code: None };
+        let mut exit = Self {
+            api: api.clone(),
+            task: container.launch.id,
+            container_id,
+            events,
+            code: None,
+        };
         // Replay past events to learn whether the container has already exited. The container's state may not show the
         // exit yet, because the runtime sends the exit event before it updates the state.
         for event in past {
@@ -254,7 +306,9 @@ impl Exit {
 
     /// Reads the container's state from the runtime, and returns whether the container exists.
     async fn reload(&mut self) -> bool {
-        let state = find_task(&self.api, self.task).await.map(|found| found.state);
+        let state = find_task(&self.api.node, self.task)
+            .await
+            .map(|found| found.state);
         if let Some(RunState::Exited { code }) = state {
             self.code = Some(code);
         }

@@ -8,8 +8,9 @@ use futures_util::StreamExt;
 use mesh_api::engine::filter::Filters;
 use mesh_api::mesh::Flow;
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
-use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::store::Store;
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_node_service::network::flows::query::{FlowMode, FlowQuery};
 use mesh_policy::GATEWAY;
 use mesh_rpc::clock::now;
 
@@ -18,7 +19,6 @@ use super::target::{Caller, Port, Route, TASK_CLIENT};
 use super::{Explainer, finding};
 use crate::error::ApiError;
 use crate::observe::flows::cluster::gather;
-use crate::observe::flows::query::{FlowMode, FlowQuery};
 use crate::observe::nodes::Nodes;
 
 /// Length of the period that is summarised, in minutes.
@@ -46,7 +46,9 @@ impl Path {
         let mut nodes: BTreeSet<_> = nodes_of(store, route.service.id).chain([route.node]).collect();
         let target = ("target", route.service.spec.name.to_string());
         let (filters, port) = match route.caller {
-            Caller::Client { source: TASK_CLIENT, .. } => return None,
+            Caller::Client {
+                source: TASK_CLIENT, ..
+            } => return None,
             Caller::Client { source, .. } => (vec![("address", source.to_string()), target], requested),
             Caller::Gateway(_) => (vec![("caller", GATEWAY.to_owned()), target], route.port),
             Caller::Task(source) => {
@@ -60,8 +62,15 @@ impl Path {
     /// Returns the path from `source` to `addresses` outside its networks.
     pub fn of_egress(store: &Store, source: &Source<'_>, addresses: &[IpAddr], port: Port) -> Self {
         let addresses = addresses.iter().map(|address| ("address", address.to_string()));
-        let filters = [("caller", source.service_name.clone())].into_iter().chain(addresses).collect();
-        Self { filters, port, nodes: nodes_of(store, source.service).collect() }
+        let filters = [("caller", source.service_name.clone())]
+            .into_iter()
+            .chain(addresses)
+            .collect();
+        Self {
+            filters,
+            port,
+            nodes: nodes_of(store, source.service).collect(),
+        }
     }
 }
 
@@ -79,9 +88,14 @@ impl Explainer<'_> {
         for (name, value) in all {
             filters.add(name, &value);
         }
-        let mode = FlowMode::Past { since: now() - Duration::from_mins(MINUTES), until: None };
+        let mode = FlowMode::Past {
+            since: now() - Duration::from_mins(MINUTES),
+            until: None,
+        };
         let query = FlowQuery::new(filters, mode, Some(EVENTS_MAX))?;
-        let events: Vec<_> = gather(Nodes::of_cluster(&*self.api.cluster)?, query)?.collect().await;
+        let events: Vec<_> = gather(Nodes::of_cluster(&*self.api.cluster)?, query)?
+            .collect()
+            .await;
         Ok(summarise(&events))
     }
 }
@@ -91,7 +105,9 @@ fn summarise(events: &[Flow]) -> ConnectionCheck {
     let (mut counts, mut incomplete) = (BTreeMap::<_, usize>::new(), BTreeSet::new());
     for event in events {
         if event.warning.is_empty() {
-            *counts.entry((&event.node, &event.event, &event.reason)).or_default() += 1;
+            *counts
+                .entry((&event.node, &event.event, &event.reason))
+                .or_default() += 1;
         } else {
             incomplete.insert(event.node.as_str());
         }
@@ -104,11 +120,27 @@ fn summarise(events: &[Flow]) -> ConnectionCheck {
     let gaps = if incomplete.is_empty() {
         String::new()
     } else {
-        format!("; the history of {} is incomplete", Vec::from_iter(incomplete).join(", "))
+        format!(
+            "; the history of {} is incomplete",
+            Vec::from_iter(incomplete).join(", ")
+        )
     };
-    let status = if events.is_empty() { CheckStatus::Ok } else { CheckStatus::Note };
-    let found = if found.is_empty() { "no drop or refusal".to_owned() } else { found.join(", ") };
-    finding(status, "history", format!("{found} in the last {MINUTES} minutes{gaps}"), "")
+    let status = if events.is_empty() {
+        CheckStatus::Ok
+    } else {
+        CheckStatus::Note
+    };
+    let found = if found.is_empty() {
+        "no drop or refusal".to_owned()
+    } else {
+        found.join(", ")
+    };
+    finding(
+        status,
+        "history",
+        format!("{found} in the last {MINUTES} minutes{gaps}"),
+        "",
+    )
 }
 
 #[cfg(test)]
@@ -124,7 +156,10 @@ mod tests {
             ..Flow::default()
         };
         assert_eq!(summarise(&[]).status, CheckStatus::Ok);
-        let gap = Flow { warning: "the node is down".to_owned(), ..flow("n3", "", "") };
+        let gap = Flow {
+            warning: "the node is down".to_owned(),
+            ..flow("n3", "", "")
+        };
         assert_eq!(summarise(std::slice::from_ref(&gap)).status, CheckStatus::Note);
         let denied = flow("n2", "dropped", "policy-allow");
         let found = summarise(&[denied.clone(), flow("n1", "refused", ""), denied, gap]);

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use mesh_api::policy::ConnectionCheck;
-use mesh_core::id::NetworkId;
-use mesh_core::object::{GATEWAY_NETWORK, Network};
 use mesh_core::store::Store;
+use mesh_model::id::NetworkId;
+use mesh_model::object::{GATEWAY_NETWORK, Network};
 
 /// Returns the first of `networks` whose subnet contains `address`.
 pub fn containing(
@@ -13,7 +13,10 @@ pub fn containing(
     networks: impl Iterator<Item = NetworkId>,
     address: IpAddr,
 ) -> Option<&Network> {
-    networks.filter_map(|id| store.network(id)).find(|it| it.subnet.contains(&address)).map(AsRef::as_ref)
+    networks
+        .filter_map(|id| store.network(id))
+        .find(|it| it.subnet.contains(&address))
+        .map(AsRef::as_ref)
 }
 
 /// Reports that `address` is in the subnet of `network`. `effect` completes the sentence.
@@ -25,8 +28,15 @@ pub fn obstacle(network: &Network, address: IpAddr, effect: &str) -> ConnectionC
             "use a service without routes, or a cluster with another --gateway-subnet".to_owned(),
         )
     } else {
-        (format!("network {name}"), format!("recreate network {name} with another --subnet"))
+        (
+            format!("network {name}"),
+            format!("recreate network {name} with another --subnet"),
+        )
     };
     let detail = format!("{address} overlaps the subnet {subnet} of {owner}, {effect}");
-    super::obstacle("network", detail, format!("if {address} is a host outside the cluster, {remedy}"))
+    super::obstacle(
+        "network",
+        detail,
+        format!("if {address} is a host outside the cluster, {remedy}"),
+    )
 }

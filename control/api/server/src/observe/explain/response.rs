@@ -12,7 +12,12 @@ pub fn judge(service: &str, traffic: &Counts, is_healthy: bool) -> ConnectionChe
     if has_waited && traffic.received == 0 && traffic.response_count() == 0 {
         let detail =
             format!("{service} may hang: callers have waited, and got no response in the last minute");
-        finding(CheckStatus::Note, "response", detail, format!("meshctl service logs {service}"))
+        finding(
+            CheckStatus::Note,
+            "response",
+            detail,
+            format!("meshctl service logs {service}"),
+        )
     } else if is_healthy {
         passed("response", "every backend passes its health check".to_owned())
     } else {
@@ -26,7 +31,12 @@ pub fn judge(service: &str, traffic: &Counts, is_healthy: bool) -> ConnectionChe
 /// Returns the check for a `service` whose backend `task` gets connections although it is not ready.
 pub fn last_resort(service: &str, task: &str) -> ConnectionCheck {
     let detail = format!("{task} is not ready, and gets connections only because no task of {service} is");
-    finding(CheckStatus::Degraded, "response", detail, format!("meshctl service ps --no-trunc {service}"))
+    finding(
+        CheckStatus::Degraded,
+        "response",
+        detail,
+        format!("meshctl service ps --no-trunc {service}"),
+    )
 }
 
 #[cfg(test)]
@@ -36,9 +46,18 @@ mod tests {
     #[test]
     fn response_is_ok_only_with_health_check() {
         let status = |traffic: &Counts| [true, false].map(|it| judge("db", traffic, it).status);
-        let waiting = Counts { waiting: 1, ..Counts::default() };
+        let waiting = Counts {
+            waiting: 1,
+            ..Counts::default()
+        };
         assert_eq!(status(&waiting), [CheckStatus::Note; 2]);
-        for traffic in [Counts::default(), Counts { received: 1, ..waiting }] {
+        for traffic in [
+            Counts::default(),
+            Counts {
+                received: 1,
+                ..waiting
+            },
+        ] {
             assert_eq!(status(&traffic), [CheckStatus::Ok, CheckStatus::NotChecked]);
         }
     }

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_api::policy::ConnectionCheck;
-use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::object::{Node, Service, Task, TaskEndpoint, TaskState};
-use mesh_core::spec::{HostAddress, TaskSpec};
 use mesh_core::store::{Key, Store};
+use mesh_model::id::{NetworkId, NodeId, ServiceId};
+use mesh_model::object::{Node, Service, Task, TaskEndpoint, TaskState};
+use mesh_model::spec::{HostAddress, TaskSpec};
 
 use super::obstacle;
 use crate::error::ApiError;
@@ -26,7 +26,9 @@ pub struct Source<'a> {
 
 /// Returns the node's main address in the IP version of `other`, if it has one.
 pub fn address_like(node: &Node, other: IpAddr) -> Option<IpAddr> {
-    let mut all = [node.status.data_path_addr].into_iter().chain(node.description.addresses.iter().copied());
+    let mut all = [node.status.data_path_addr]
+        .into_iter()
+        .chain(node.description.addresses.iter().copied());
     all.find(|own| own.is_ipv4() == other.is_ipv4())
 }
 
@@ -53,8 +55,10 @@ impl<'a> Source<'a> {
         let invalid = |reason| Err(ApiError::field("source", reason));
         let source = match (store.find_service(text), store.find_container(text)) {
             (Ok(service), _) => {
-                let started =
-                    store.service_tasks(service.id).map(Arc::as_ref).filter(|task| is_started(task));
+                let started = store
+                    .service_tasks(service.id)
+                    .map(Arc::as_ref)
+                    .filter(|task| is_started(task));
                 let task = started.min_by_key(|task| (store.down_node(task).is_some(), task.desired_state));
                 task.map_or_else(|| Self::of_service(service), Self::of_task)
             }
@@ -63,17 +67,21 @@ impl<'a> Source<'a> {
             _ => return invalid(format!("{text:?} is not a service, a task or an IP address")),
         };
         if source.spec.container.options.host_network {
-            return invalid(format!("{text} uses the host network; specify its node's address"));
+            return invalid(format!(
+                "{text} uses the host network; specify its node's address"
+            ));
         }
         Ok(source)
     }
 
     /// Returns the task that has `address` in an overlay network.
     pub fn at(store: &'a Store, address: IpAddr) -> Option<Self> {
-        store.networks().find_map(|network| match store.address_owner(network.id, address)? {
-            Key::Task(id) => Some(Self::of_task(store.task(id)?)),
-            _ => None,
-        })
+        store
+            .networks()
+            .find_map(|network| match store.address_owner(network.id, address)? {
+                Key::Task(id) => Some(Self::of_task(store.task(id)?)),
+                _ => None,
+            })
     }
 
     fn of_task(task: &'a Task) -> Self {
@@ -94,7 +102,13 @@ impl<'a> Source<'a> {
             service_name: service.spec.name.to_string(),
             task: None,
             spec: &service.spec.task,
-            networks: service.spec.task.networks.iter().map(|joined| joined.network).collect(),
+            networks: service
+                .spec
+                .task
+                .networks
+                .iter()
+                .map(|joined| joined.network)
+                .collect(),
         }
     }
 
@@ -103,14 +117,22 @@ impl<'a> Source<'a> {
     }
 
     pub fn endpoint(&self, network: NetworkId) -> Option<&'a TaskEndpoint> {
-        self.task?.endpoints.iter().find(|endpoint| endpoint.network == network)
+        self.task?
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.network == network)
     }
 
     /// Returns the ID of the endpoint that carries the egress traffic, or 0 if the source has no endpoint. Fails if all
     /// of its networks are internal.
     pub fn egress_endpoint(&self, store: &Store) -> Result<u32, ConnectionCheck> {
         let is_open = |id: &&NetworkId| store.network(**id).is_some_and(|network| !network.spec.internal);
-        match self.networks.iter().find(is_open) {
+        let primary = self
+            .task
+            .into_iter()
+            .flat_map(|task| &task.endpoints)
+            .filter(|it| it.is_primary);
+        match primary.map(|it| &it.network).chain(&self.networks).find(is_open) {
             Some(network) => Ok(self.endpoint(*network).map_or(0, |endpoint| endpoint.id.0)),
             None if self.spec.networks.is_empty() => Ok(0),
             None => Err(obstacle(
@@ -124,7 +146,9 @@ impl<'a> Source<'a> {
     /// Returns the first address that the extra hosts in the spec assign to `host`, preferably an IPv4 address.
     pub fn extra_host(&self, store: &Store, host: &str) -> Option<IpAddr> {
         // The next task of a service can run on any node.
-        let node = self.node().map_or_else(|| store.nodes().next(), |node| store.node(node));
+        let node = self
+            .node()
+            .map_or_else(|| store.nodes().next(), |node| store.node(node));
         let (status, entries) = (&node?.status, self.spec.container.hosts.iter());
         let named = entries.filter(|entry| entry.names.iter().any(|name| name.eq_ignore_ascii_case(host)));
         let addresses = named.map(|entry| match entry.address {
@@ -139,11 +163,16 @@ impl<'a> Source<'a> {
     /// Fails if the source cannot use the IP version of `address`, unless `address` is the number of its node.
     pub fn check_ip_version(&self, store: &Store, address: IpAddr) -> Result<(), ConnectionCheck> {
         check_ipv6_is_on(store, address)?;
-        let Some(node) = self.node().and_then(|node| store.node(node)) else { return Ok(()) };
+        let Some(node) = self.node().and_then(|node| store.node(node)) else {
+            return Ok(());
+        };
         if address_like(node, address).is_some() || node.status.number() == address {
             return Ok(());
         }
-        let (name, version) = (&node.description.hostname, if address.is_ipv4() { "IPv4" } else { "IPv6" });
+        let (name, version) = (
+            &node.description.hostname,
+            if address.is_ipv4() { "IPv4" } else { "IPv6" },
+        );
         Err(obstacle(
             "network",
             format!("{name} has no {version} address, so its tasks cannot reach {address}"),
@@ -159,21 +188,27 @@ impl<'a> Source<'a> {
 mod tests {
     use std::time::Duration;
 
-    use mesh_core::spec::HostEntry;
     use mesh_core::testing::{VirtualCluster, service_spec};
+    use mesh_model::spec::HostEntry;
 
     use super::*;
 
     #[test]
     fn host_gateway_resolves_to_node_of_task() {
         let (mut cluster, spec) = (VirtualCluster::new(1, 1), service_spec("web", 1));
-        let entry = HostEntry { address: HostAddress::Gateway, names: vec!["hg".to_owned()] };
+        let entry = HostEntry {
+            address: HostAddress::Gateway,
+            names: vec!["hg".to_owned()],
+        };
         let service = cluster.create_service(spec).unwrap();
         cluster.run_for(Duration::from_secs(5));
         let mut task = cluster.live(service).remove(0);
         Arc::make_mut(&mut task.spec).container.hosts = vec![entry];
         let own = cluster.node(task.node.unwrap()).status.data_path_addr;
-        assert_eq!(Source::of_task(&task).extra_host(&cluster.store, "HG").unwrap(), own);
+        assert_eq!(
+            Source::of_task(&task).extra_host(&cluster.store, "HG").unwrap(),
+            own
+        );
         assert_eq!(Source::of_task(&task).extra_host(&cluster.store, "db"), None);
     }
 }

@@ -1,30 +1,30 @@
-//! Explains a request to the gateway. It selects and admits with [`mesh_core::route`], as the gateway does.
+//! Explains a request to the gateway. It selects and admits with [`mesh_model::route`], as the gateway does.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use axum::http::Uri;
 use mesh_api::policy::CheckStatus;
-use mesh_core::certificates;
-use mesh_core::engine_info::GatewayStatus;
-use mesh_core::id::NodeId;
-use mesh_core::label::{CLIENTS, ROUTE_CLIENTS};
-use mesh_core::object::{GATEWAY_NETWORK, Node, Service};
-use mesh_core::policy::{self, Mode};
-use mesh_core::route::{AmbiguousPath, Host, Route, Scheme, policy_verdict, select};
-use mesh_core::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::features::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::features::{certificates, gateway, policy};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::gateway_endpoint;
+use mesh_manager::jobs::monitor::gateway_ports::{self, GatewayPort};
 use mesh_manager::node_clients::NodeClients;
+use mesh_model::engine_info::GatewayStatus;
+use mesh_model::id::NodeId;
+use mesh_model::label::{CLIENTS, Mode, ROUTE_CLIENTS};
+use mesh_model::object::{GATEWAY_NETWORK, Node, Service};
+use mesh_model::route::{AmbiguousPath, Host, Route, Scheme, policy_verdict, select};
+use mesh_node_service::network::backends::Frontend;
 use mesh_policy::{Label, Verdict};
+use mesh_problems::ports::PortState;
 use mesh_rpc::clock::now;
 use tokio::sync::Semaphore;
 
 use super::target::{self, Caller, Port};
 use super::{Explainer, Stop, finding, unchecked};
 use crate::error::ApiError;
-use crate::observe::backends::Frontend;
-use crate::observe::gateway_ports::{self, GatewayPort, PortState};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The permits for DNS lookups, which keep their threads after the timeout.
@@ -42,8 +42,9 @@ pub fn node_problem(clients: &NodeClients, node: &Node, route: Option<&Route>) -
         Some(GatewayStatus::Serving { problems }) => {
             let route = route.filter(|_| !problems.is_empty())?;
             let hosts = route.host.wildcard().into_iter().chain([route.host.clone()]);
-            let keys =
-                hosts.filter(|_| route.scheme != Scheme::Http).map(|host| format!("certificate {host}"));
+            let keys = hosts
+                .filter(|_| route.scheme != Scheme::Http)
+                .map(|host| format!("certificate {host}"));
             let (key, reason) = keys
                 .chain([route.to_string(), "…".to_owned()])
                 .find_map(|key| problems.get_key_value(&key))?;
@@ -78,7 +79,11 @@ async fn resolve(store: &Store, host: &Host) -> Option<Vec<IpAddr>> {
     let name = store.host_routes(host).next()?.1.host.to_string();
     let lookup = async {
         let permit = LOOKUPS.acquire().await.ok()?;
-        tokio::task::spawn_blocking(move || ((name, 0).to_socket_addrs(), permit)).await.ok()?.0.ok()
+        tokio::task::spawn_blocking(move || ((name, 0).to_socket_addrs(), permit))
+            .await
+            .ok()?
+            .0
+            .ok()
     };
     let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten();
     Some(found.into_iter().flatten().map(|it| it.ip()).collect())
@@ -90,22 +95,39 @@ impl Explainer<'_> {
         let client = (!source.is_empty()).then(|| source.parse::<IpAddr>()).transpose();
         let client =
             client.map_err(|_| ApiError::field("source", "the source of a URL must be an IP address"))?;
-        let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
-        let (host, uri) =
-            uri.and_then(|uri| Some((uri.host()?.parse::<Host>().ok()?, uri))).ok_or_else(|| {
-                ApiError::field("target", format!("expected https://HOST/PATH with a DNS name, got {url:?}"))
+        let uri = url
+            .parse::<Uri>()
+            .ok()
+            .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+        let (host, uri) = uri
+            .and_then(|uri| Some((uri.host()?.parse::<Host>().ok()?, uri)))
+            .ok_or_else(|| {
+                ApiError::field(
+                    "target",
+                    format!("expected https://HOST/PATH with a DNS name, got {url:?}"),
+                )
             })?;
         let (store, is_tls) = (self.store, uri.scheme_str() == Some("https"));
         let (service, route, port) = find_route(store, &host, uri.path(), is_tls)?;
         let addresses = self.check_dns(&host).await;
         let name = route.map_or_else(|| "the fallback".to_owned(), ToString::to_string);
         if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
-            return Err(obstacle("route", format!("{name} is disabled: {reason}"), "meshctl route ls"));
+            return Err(obstacle(
+                "route",
+                format!("{name} is disabled: {reason}"),
+                "meshctl route ls",
+            ));
         }
-        self.pass("route", format!("{name} leads to port {port} of {}", service.spec.name));
+        self.pass(
+            "route",
+            format!("{name} leads to port {port} of {}", service.spec.name),
+        );
         let mut gateways = self.check_gateways(route, &uri, is_tls)?;
-        let is_named =
-            |id: &NodeId| store.node(*id).is_some_and(|it| addresses.iter().any(|at| has_address(it, *at)));
+        let is_named = |id: &NodeId| {
+            store
+                .node(*id)
+                .is_some_and(|it| addresses.iter().any(|at| has_address(it, *at)))
+        };
         if gateways.iter().any(is_named) {
             gateways.retain(is_named);
         }
@@ -139,16 +161,31 @@ impl Explainer<'_> {
     ) -> Result<(), Stop> {
         let store = self.store;
         let Some(address) = store.gateway_network().and_then(|it| it.gateways.get(&gateway)) else {
-            return Err(obstacle("gateway", "the gateway has no address yet".to_owned(), "meshctl doctor"));
+            return Err(obstacle(
+                "gateway",
+                "the gateway has no address yet".to_owned(),
+                "meshctl doctor",
+            ));
         };
         let route = target::Route {
-            description: format!("the remaining checks start at the gateway on {}", store.hostname(gateway)),
+            description: format!(
+                "the remaining checks start at the gateway on {}",
+                store.hostname(gateway)
+            ),
             caller: Caller::Gateway(gateway_endpoint(*address)),
             node: gateway,
             other_nodes: None,
-            frontends: vec![(Frontend::Gateway { service: service.spec.name.to_string() }, GATEWAY_NETWORK)],
+            frontends: vec![(
+                Frontend::Gateway {
+                    service: service.spec.name.to_string(),
+                },
+                GATEWAY_NETWORK,
+            )],
             service,
-            port: Port { number: port, udp: false },
+            port: Port {
+                number: port,
+                udp: false,
+            },
         };
         self.reach(&route).await
     }
@@ -159,15 +196,24 @@ impl Explainer<'_> {
         let Some(found) = resolve(self.store, host).await else {
             let detail =
                 format!("only a wildcard or the fallback matches {host}, so the leader does not resolve it");
-            self.checks.push(finding(CheckStatus::NotChecked, "dns", detail, format!("getent hosts {host}")));
+            self.checks.push(finding(
+                CheckStatus::NotChecked,
+                "dns",
+                detail,
+                format!("getent hosts {host}"),
+            ));
             return Vec::new();
         };
         let is_gateway =
-            |address: &IpAddr| self.store.gateway_nodes().any(|node| has_address(node, *address));
+            |address: &IpAddr| gateway::gateway_nodes(self.store).any(|node| has_address(node, *address));
         let fix = "point the name at the gateway nodes, or at a router or proxy in front of them";
         match found.iter().find(|address| !is_gateway(address)) {
             Some(other) => {
-                self.advise("dns", format!("{host} resolves to {other}, which no gateway node reports"), fix);
+                self.advise(
+                    "dns",
+                    format!("{host} resolves to {other}, which no gateway node reports"),
+                    fix,
+                );
             }
             None if found.is_empty() => self.advise("dns", format!("the leader cannot resolve {host}"), fix),
             None => self.pass("dns", format!("{host} resolves to gateway nodes")),
@@ -184,24 +230,37 @@ impl Explainer<'_> {
     ) -> Result<Vec<NodeId>, Stop> {
         let store = self.store;
         let clients = self.api.cluster.node_clients().ok_or(ApiError::NotManager)?;
-        let mut serving: Vec<_> =
-            store.gateway_nodes().filter(|node| node_problem(&clients, node, route).is_none()).collect();
+        let mut serving: Vec<_> = gateway::gateway_nodes(store)
+            .filter(|node| node_problem(&clients, node, route).is_none())
+            .collect();
         serving.sort_by_key(|node| &node.description.hostname);
-        let problems = store.gateway_nodes().filter_map(|node| node_problem(&clients, node, route));
-        let problems =
-            problems.chain(no_gateway_warning(store).map(str::to_owned)).collect::<Vec<_>>().join("; ");
+        let problems = gateway::gateway_nodes(store).filter_map(|node| node_problem(&clients, node, route));
+        let problems = problems
+            .chain(no_gateway_warning(store).map(str::to_owned))
+            .collect::<Vec<_>>()
+            .join("; ");
         if serving.is_empty() {
             // A gateway keeps serving without its meshd.
-            let is_unknown = store.gateway_nodes().any(|node| !clients.is_connected(node.id));
-            let status = if is_unknown { CheckStatus::Aborted } else { CheckStatus::Failed };
+            let is_unknown = gateway::gateway_nodes(store).any(|node| !clients.is_connected(node.id));
+            let status = if is_unknown {
+                CheckStatus::Aborted
+            } else {
+                CheckStatus::Failed
+            };
             return Err(finding(status, "gateway", problems, "meshctl doctor").into());
         }
-        let names: Vec<_> = serving.iter().map(|node| node.description.hostname.as_str()).collect();
+        let names: Vec<_> = serving
+            .iter()
+            .map(|node| node.description.hostname.as_str())
+            .collect();
         let (port, wanted) = (
             store.gateway_ports()[usize::from(is_tls)],
             uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
         );
-        self.pass("gateway", format!("port {port} is served by {}", names.join(", ")));
+        self.pass(
+            "gateway",
+            format!("port {port} is served by {}", names.join(", ")),
+        );
         if port != wanted {
             self.advise(
                 "gateway",
@@ -219,9 +278,15 @@ impl Explainer<'_> {
     /// gateway whose ports are not blocked, and fails if there is none.
     async fn check_ports(&mut self, mut gateways: Vec<NodeId>, needed: [bool; 2]) -> Result<NodeId, Stop> {
         let store = self.store;
-        let ports: Vec<_> =
-            store.gateway_ports().into_iter().zip(needed).filter(|it| it.1).map(|it| it.0).collect();
-        let mut results = gateway_ports::check(&*self.api.cluster, store).await;
+        let ports: Vec<_> = store
+            .gateway_ports()
+            .into_iter()
+            .zip(needed)
+            .filter(|it| it.1)
+            .map(|it| it.0)
+            .collect();
+        let clients = self.api.cluster.node_clients().unwrap_or_default();
+        let mut results = gateway_ports::check(&clients, self.api.cluster.info().node, store).await;
         results.retain(|it| gateways.contains(&it.node) && ports.contains(&it.port));
         let (mut reachable, mut blocked, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
         for GatewayPort { node, port, state } in results {
@@ -236,22 +301,34 @@ impl Explainer<'_> {
             }
         }
         if !reachable.is_empty() {
-            self.pass("firewall", format!("another node connects to {}", reachable.join(", ")));
+            self.pass(
+                "firewall",
+                format!("another node connects to {}", reachable.join(", ")),
+            );
         }
-        self.checks.extend((!unknown.is_empty()).then(|| unchecked("firewall", unknown.join("; "))));
+        self.checks
+            .extend((!unknown.is_empty()).then(|| unchecked("firewall", unknown.join("; "))));
         let fix = "allow the port in the node's firewall, which only published ports bypass";
         let Some(gateway) = gateways.first() else {
             return Err(obstacle("firewall", blocked.join("; "), fix));
         };
         if !blocked.is_empty() {
-            self.checks.push(finding(CheckStatus::Degraded, "firewall", blocked.join("; "), fix));
+            self.checks.push(finding(
+                CheckStatus::Degraded,
+                "firewall",
+                blocked.join("; "),
+                fix,
+            ));
         }
         Ok(*gateway)
     }
 
     fn check_certificate(&mut self, host: &Host) -> Result<(), Stop> {
-        let secured =
-            self.store.candidate_routes(host).map(|(_, it)| it).find(|it| it.scheme != Scheme::Http);
+        let secured = self
+            .store
+            .candidate_routes(host)
+            .map(|(_, it)| it)
+            .find(|it| it.scheme != Scheme::Http);
         let Some((secured, status)) =
             secured.and_then(|it| Some((it, certificates::status(self.store, &it.host, now())?)))
         else {
@@ -269,7 +346,11 @@ impl Explainer<'_> {
         if lacks_certificate(self.store, secured) {
             return Err(obstacle("certificate", detail, fix));
         }
-        let status = if fix.is_empty() { CheckStatus::Ok } else { CheckStatus::Note };
+        let status = if fix.is_empty() {
+            CheckStatus::Ok
+        } else {
+            CheckStatus::Note
+        };
         self.checks.push(finding(status, "certificate", detail, fix));
         Ok(())
     }
@@ -281,22 +362,33 @@ impl Explainer<'_> {
         port: u16,
         client: Option<IpAddr>,
     ) -> Result<(), Stop> {
-        let (name, policy) =
-            (&service.spec.name, policy::of_service(service, Mode::Allow, &[Label::Clients]));
+        let (name, policy) = (
+            &service.spec.name,
+            policy::of_service(service, Mode::Allow, &[Label::Clients]),
+        );
         let list = policy.as_ref().and_then(|policy| policy.lists.first());
-        let verdict = list.zip(client).map(|(list, client)| policy_verdict(list, client, port));
+        let verdict = list
+            .zip(client)
+            .map(|(list, client)| policy_verdict(list, client, port));
         match client {
             Some(client) if verdict == Some(Verdict::Denied) => {
                 let rule = SocketAddr::new(client.to_canonical(), port);
                 let fix = format!("meshctl service update --allow-client-add {rule} {name}");
-                return Err(obstacle("policy", format!("{CLIENTS} of {name} does not allow {client}"), fix));
+                return Err(obstacle(
+                    "policy",
+                    format!("{CLIENTS} of {name} does not allow {client}"),
+                    fix,
+                ));
             }
             Some(client) if route.is_some_and(|route| !route.admits(client)) => {
                 let detail = format!("{ROUTE_CLIENTS} of {name} does not allow {client}");
                 return Err(obstacle("policy", detail, "add the address to that label"));
             }
             Some(_) if verdict == Some(Verdict::Audited) => {
-                self.pass("policy", format!("{CLIENTS} of {name} has no matching rule, but is only audited"));
+                self.pass(
+                    "policy",
+                    format!("{CLIENTS} of {name} has no matching rule, but is only audited"),
+                );
             }
             Some(client) => self.pass("policy", format!("{client} may use the route")),
             None if list.is_some_and(|it| !it.audit)
@@ -316,12 +408,16 @@ impl Explainer<'_> {
             return Ok(());
         };
         if let Some(secret) = &options.basic_auth {
-            self.checks
-                .push(unchecked("policy", format!("the request needs a password from the secret {secret}")));
+            self.checks.push(unchecked(
+                "policy",
+                format!("the request needs a password from the secret {secret}"),
+            ));
         }
         if let Some(auth) = &options.forward_auth {
-            self.checks
-                .push(unchecked("policy", format!("the request needs the approval of {}", auth.service)));
+            self.checks.push(unchecked(
+                "policy",
+                format!("the request needs the approval of {}", auth.service),
+            ));
         }
         Ok(())
     }
@@ -338,17 +434,28 @@ fn find_route<'a>(
     let missing = || {
         obstacle(
             "route",
-            format!("no route matches {}://{host}{path}", if is_tls { "https" } else { "http" }),
+            format!(
+                "no route matches {}://{host}{path}",
+                if is_tls { "https" } else { "http" }
+            ),
             "meshctl route ls",
         )
     };
-    if candidates.iter().all(|(_, route)| is_tls && route.scheme == Scheme::Http) {
+    if candidates
+        .iter()
+        .all(|(_, route)| is_tls && route.scheme == Scheme::Http)
+    {
         let service = store.fallback_service().ok_or_else(missing)?;
-        let port = service.spec.routing().fallback.and_then(|it| if is_tls { it.https } else { it.http });
+        let port = service
+            .spec
+            .routing()
+            .fallback
+            .and_then(|it| if is_tls { it.https } else { it.http });
         return Ok((service, None, port.ok_or_else(missing)?));
     }
-    let selected =
-        path.parse().and_then(|path| select(candidates.iter(), &path, |it| (it.0.spec.name.as_str(), it.1)));
+    let selected = path
+        .parse()
+        .and_then(|path| select(candidates.iter(), &path, |it| (it.0.spec.name.as_str(), it.1)));
     let ambiguous =
         |error: AmbiguousPath| obstacle("route", error.to_string(), "write the path as in the route");
     let &(service, route) = selected.map_err(ambiguous)?.ok_or_else(missing)?;
@@ -369,7 +476,14 @@ mod tests {
             spec.labels.extend([("mesh.http".to_owned(), route.to_owned())]);
             cluster.create_service(spec).unwrap();
         }
-        assert!(resolve(&cluster.store, &"localhost".parse().unwrap()).await.is_some());
-        assert_eq!(resolve(&cluster.store, &"chosen.a.test".parse().unwrap()).await, None);
+        assert!(
+            resolve(&cluster.store, &"localhost".parse().unwrap())
+                .await
+                .is_some()
+        );
+        assert_eq!(
+            resolve(&cluster.store, &"chosen.a.test".parse().unwrap()).await,
+            None
+        );
     }
 }

@@ -11,18 +11,17 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use mesh_api::engine::filter::FilterError;
 use mesh_api::mesh::Flow;
-use mesh_core::id::NodeId;
-use mesh_core::object::Node;
 use mesh_core::store::Store;
+use mesh_model::id::NodeId;
+use mesh_model::object::Node;
+use mesh_node_service::network::flows::query::{FlowMode, FlowQuery};
+use mesh_node_service::network::flows::{EVENTS_MAX, FLOW_MAX, PERIOD, warning};
 use mesh_rpc::proto::FlowsRequest;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::node::{EVENTS_MAX, PERIOD};
-use super::query::{FlowMode, FlowQuery};
-use super::warning;
 use crate::cluster::nodes::NodeError;
 use crate::observe::nodes::{Cluster, Flows};
 
@@ -32,9 +31,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks for added or removed nodes. The same duration is used as the delay before reconnecting to a
 /// node.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum size of one JSON-encoded flow, in bytes.
-pub const FLOW_MAX: usize = 2_048;
 
 /// Maximum number of flow events that the leader queues for a slow client. While the queue is full, the leader stops
 /// reading from the nodes, which then drop events and count them as lost.
@@ -63,11 +59,15 @@ pub fn gather(cluster: impl Cluster, query: FlowQuery) -> Result<BoxStream<'stat
 fn list_all(cluster: &Arc<impl Cluster>, query: &FlowQuery) -> BoxStream<'static, Flow> {
     let sources = Source::all(&cluster.store(), query);
     let share = query.limit.div_ceil(sources.len().max(1));
-    let lists =
-        sources.into_iter().map(|source| source.list(Arc::clone(cluster), query.request(share), share));
+    let lists = sources
+        .into_iter()
+        .map(|source| source.list(Arc::clone(cluster), query.request(share), share));
     // Fetch the flows from all nodes before sending anything to the API client. Otherwise, the requests to the nodes
     // could time out while a slow client reads the response.
-    stream::once(futures_util::future::join_all(lists)).map(merge).flat_map(stream::iter).boxed()
+    stream::once(futures_util::future::join_all(lists))
+        .map(merge)
+        .flat_map(stream::iter)
+        .boxed()
 }
 
 /// Merges the nodes' lists. Events are sorted by time, open flows precede closed ones, and warnings come last.
@@ -75,13 +75,32 @@ fn list_all(cluster: &Arc<impl Cluster>, query: &FlowQuery) -> BoxStream<'static
 pub(super) fn merge(lists: Vec<Vec<Flow>>) -> Vec<Flow> {
     fn order(flow: &Flow) -> (bool, bool, &str) {
         // Without the final `Z`, times with fractions of different lengths sort correctly as text.
-        let time = if flow.event.is_empty() { "" } else { flow.time.trim_end_matches('Z') };
-        (!flow.warning.is_empty(), matches!(flow.state.as_str(), "closing" | "refused"), time)
+        let time = if flow.event.is_empty() {
+            ""
+        } else {
+            flow.time.trim_end_matches('Z')
+        };
+        (
+            !flow.warning.is_empty(),
+            matches!(flow.state.as_str(), "closing" | "refused"),
+            time,
+        )
     }
     let mut flows: Vec<_> = lists.into_iter().flatten().collect();
-    let restarts: Vec<_> = flows.extract_if(.., |it| !it.warning.is_empty() && !it.time.is_empty()).collect();
-    let node = restarts.iter().map(|it| it.node.as_str()).collect::<Vec<_>>().join(", ");
-    flows.extend(restarts.into_iter().max_by_key(|it| it.time.clone()).map(|latest| Flow { node, ..latest }));
+    let restarts: Vec<_> = flows
+        .extract_if(.., |it| !it.warning.is_empty() && !it.time.is_empty())
+        .collect();
+    let node = restarts
+        .iter()
+        .map(|it| it.node.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
+    flows.extend(
+        restarts
+            .into_iter()
+            .max_by_key(|it| it.time.clone())
+            .map(|latest| Flow { node, ..latest }),
+    );
     flows.sort_by(|one, other| order(one).cmp(&order(other)));
     flows
 }
@@ -93,8 +112,13 @@ async fn follow_all(cluster: Arc<impl Cluster>, query: FlowQuery, to: mpsc::Send
     while cluster.is_local_leader() {
         let mut before = std::mem::take(&mut followed);
         for source in Source::all(&cluster.store(), &query) {
-            let start =
-                || tasks.spawn(source.clone().follow(Arc::clone(&cluster), query.request(0), to.clone()));
+            let start = || {
+                tasks.spawn(
+                    source
+                        .clone()
+                        .follow(Arc::clone(&cluster), query.request(0), to.clone()),
+                )
+            };
             let task = before.remove(&source).unwrap_or_else(start);
             followed.insert(source, task);
         }
@@ -105,7 +129,9 @@ async fn follow_all(cluster: Arc<impl Cluster>, query: FlowQuery, to: mpsc::Send
         }
     }
     // Ignore a send error, which only means that the client has disconnected.
-    let _ = to.send(warning("flow stream ended because the leader changed".to_owned())).await;
+    let _ = to
+        .send(warning("flow stream ended because the leader changed".to_owned()))
+        .await;
 }
 
 /// A node from which the leader reads network flows. `is_down` is part of the equality comparison, so that the leader
@@ -146,8 +172,9 @@ impl Source {
             }
             Ok(())
         };
-        if let Err(failure) =
-            timeout(NODE_TIMEOUT, read).await.unwrap_or(Err(NodeError::TimedOut { limit: NODE_TIMEOUT }))
+        if let Err(failure) = timeout(NODE_TIMEOUT, read)
+            .await
+            .unwrap_or(Err(NodeError::TimedOut { limit: NODE_TIMEOUT }))
         {
             flows.push(self.missing(&failure));
         }
@@ -200,7 +227,10 @@ impl Source {
     }
 
     fn with_node_name(&self, flow: Flow) -> Flow {
-        Flow { node: self.hostname.clone(), ..flow }
+        Flow {
+            node: self.hostname.clone(),
+            ..flow
+        }
     }
 
     fn missing(&self, failure: &NodeError) -> Flow {
@@ -216,5 +246,9 @@ async fn next(flows: &mut Flows) -> Result<Option<Flow>, NodeError> {
     let flow = flows.next().await.transpose()?;
     let json = serde_json::to_vec(&flow).map_err(|_| NodeError::InvalidResponse)?;
     let is_valid = json.len() < FLOW_MAX && json.iter().all(|byte| *byte < 0x7f && *byte != b'\\');
-    if is_valid { Ok(flow) } else { Err(NodeError::InvalidResponse) }
+    if is_valid {
+        Ok(flow)
+    } else {
+        Err(NodeError::InvalidResponse)
+    }
 }

@@ -36,12 +36,19 @@ pub async fn serve<F: Future<Output = String> + Send + 'static>(
     if !addr.ip().is_loopback() {
         tracing::warn!(%addr, "metrics are served without authentication on a non-loopback address");
     }
-    let Some(listener) = stop.run_until_cancelled(listen(addr)).await else { return };
-    let cache = Arc::new(ScrapeCache { scrape, last: Mutex::default() });
+    let Some(listener) = stop.run_until_cancelled(listen(addr)).await else {
+        return;
+    };
+    let cache = Arc::new(ScrapeCache {
+        scrape,
+        last: Mutex::default(),
+    });
     let handler = async move || ([(CONTENT_TYPE, TEXT)], cache.text().await);
     // Serve one request per connection, which limits the bytes that a client can send.
     let close = async |response: Response| ([(CONNECTION, "close")], response);
-    let router = Router::new().route("/metrics", get(handler)).layer(map_response(close));
+    let router = Router::new()
+        .route("/metrics", get(handler))
+        .layer(map_response(close));
     crate::http::serve(listener, CONNECTIONS_MAX, router, stop.cancelled_owned()).await;
 }
 
@@ -99,7 +106,10 @@ mod tests {
         listening.await.unwrap();
         let scrapes = AtomicUsize::new(0);
         let scrape = || std::future::ready(scrapes.fetch_add(1, Ordering::Relaxed).to_string());
-        let cache = ScrapeCache { scrape, last: Mutex::default() };
+        let cache = ScrapeCache {
+            scrape,
+            last: Mutex::default(),
+        };
         assert_eq!([cache.text().await, cache.text().await], ["0", "0"]);
         sleep(CACHE_TIME).await;
         assert_eq!(cache.text().await, "1");
@@ -109,7 +119,12 @@ mod tests {
     async fn idle_connections_from_one_address_do_not_block_other_clients() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        tokio::spawn(crate::http::serve(listener, CONNECTIONS_MAX, Router::new(), std::future::pending()));
+        tokio::spawn(crate::http::serve(
+            listener,
+            CONNECTIONS_MAX,
+            Router::new(),
+            std::future::pending(),
+        ));
         let mut idle = Vec::new();
         for _ in 0..2 * CONNECTIONS_MAX {
             let socket = TcpSocket::new_v4().unwrap();

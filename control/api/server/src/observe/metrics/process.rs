@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::{TimeVal, TimeValLike};
-
-/// The unit of times in `/proc`. `USER_HZ` is 100 on all supported architectures.
-const TICK: Duration = Duration::from_millis(10);
+use procfs::process::Process;
+use procfs::{CurrentSI, KernelStats};
 
 /// The resource usage of a process.
 #[derive(Debug)]
@@ -28,9 +27,13 @@ impl ProcessMetrics {
     /// Reads the usage of the current process. Returns `None` if `/proc` is unavailable.
     pub fn read() -> Option<Self> {
         let usage = getrusage(UsageWho::RUSAGE_SELF).ok()?;
-        let resident = field(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")? << 10;
-        let booted = Duration::from_secs(field(&fs::read_to_string("/proc/stat").ok()?, "btime")?);
-        let after_boot = started(&fs::read_to_string("/proc/self/stat").ok()?)?;
+        let process = Process::myself().ok()?;
+        let resident = process.status().ok()?.vmrss? << 10;
+        let booted = Duration::from_secs(KernelStats::current().ok()?.btime);
+        let ticks = process.stat().ok()?.starttime;
+        let after_boot = Duration::from_millis(ticks * 1000 / procfs::ticks_per_second());
+        // `Process` holds a descriptor, which must not be counted.
+        drop(process);
         Some(Self {
             cpu: duration(usage.user_time()) + duration(usage.system_time()),
             resident,
@@ -44,19 +47,6 @@ impl ProcessMetrics {
 
 fn duration(time: TimeVal) -> Duration {
     Duration::from_micros(u64::try_from(time.num_microseconds()).unwrap_or(0))
-}
-
-/// Returns the number that follows `name` on the first line that starts with `name`.
-fn field(text: &str, name: &str) -> Option<u64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
-    rest.split_whitespace().next()?.parse().ok()
-}
-
-/// Parses a process's start time relative to boot (`proc_pid_stat(5)`, field 22).
-fn started(stat: &str) -> Option<Duration> {
-    // Count fields from the last `)`, because the parenthesized command name may itself contain spaces and parentheses.
-    let ticks = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
-    Some(TICK * ticks.parse().ok()?)
 }
 
 #[cfg(test)]

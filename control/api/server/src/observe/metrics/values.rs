@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::certificates::{State, Status, statuses};
-use mesh_core::engine_info::GatewayStatus;
-use mesh_core::id::{ClusterId, NodeId};
-use mesh_core::object::{NodeState, ScheduleStatus, Service, TaskState};
+use mesh_core::features::certificates::{State, Status, statuses};
 use mesh_core::store::Store;
 use mesh_dataplane::{Counters, MapUsage};
 use mesh_dns::stats::Stats;
+use mesh_manager::jobs::monitor::Check;
+use mesh_model::engine_info::GatewayStatus;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::object::{NodeState, ScheduleStatus, Service, TaskState};
 use mesh_process::limits::ReachedLimit;
 use mesh_raft::RaftStatus;
 use prometheus_client::metrics::histogram::Histogram;
-
-use crate::observe::monitor::Check;
 
 /// All metrics of a node. Sections that do not apply to the node are `None` or empty.
 #[derive(Debug, Default)]
@@ -109,7 +108,9 @@ impl ClusterMetrics {
         for task in store.tasks() {
             *tasks.entry(task.status.state).or_default() += 1;
         }
-        let missing = store.services().map(|service| (service.spec.name.to_string(), missing_tasks(service)));
+        let missing = store
+            .services()
+            .map(|service| (service.spec.name.to_string(), missing_tasks(service)));
         let used = statuses(store, mesh_rpc::clock::now()).filter(|(_, it)| it.state != State::Unused);
         let mut certificates: Vec<_> = used.map(|(host, status)| (host.to_string(), status)).collect();
         certificates.sort_by_key(|(_, it)| (it.problem.is_none(), it.not_after));

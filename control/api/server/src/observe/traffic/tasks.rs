@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_agent::helpers::proxy_reports::PROXIED_PORT;
 use mesh_api::human::short_task_name;
 use mesh_api::map::{MapEdge, Skew, TaskTraffic};
-use mesh_core::object::TaskState;
-use mesh_core::spec::{EndpointMode, ServiceSpec};
 use mesh_core::store::Store;
-use mesh_core::time::Timestamp;
+use mesh_model::object::TaskState;
+use mesh_model::spec::{EndpointMode, ServiceSpec};
+use mesh_model::time::Timestamp;
 use mesh_traffic::{Counts, EdgeReport};
 
 /// Ratio between the busiest and the idlest task from which a service is skewed.
@@ -37,17 +37,27 @@ pub(super) fn summarize(
     let mut proxied = BTreeMap::<_, Counts>::new();
     for report in reports {
         if report.edge.port == PROXIED_PORT {
-            proxied.entry(report.edge.target.to_string()).or_default().add(&report.counts);
+            proxied
+                .entry(report.edge.target.to_string())
+                .or_default()
+                .add(&report.counts);
         }
-        totals.entry(report.edge.target.to_string()).or_default().add(&report.counts);
+        totals
+            .entry(report.edge.target.to_string())
+            .or_default()
+            .add(&report.counts);
     }
     let (mut all, mut skews) = (Vec::new(), Vec::new());
-    for service in
-        store.services().filter(|it| selected.is_none_or(|names| names.contains(it.spec.name.as_str())))
+    for service in store
+        .services()
+        .filter(|it| selected.is_none_or(|names| names.contains(it.spec.name.as_str())))
     {
-        let running = store.service_tasks(service.id).filter(|task| task.status.state == TaskState::Running);
-        let running: Vec<_> =
-            running.map(|task| (task, totals.remove(&task.name()).unwrap_or_default())).collect();
+        let running = store
+            .service_tasks(service.id)
+            .filter(|task| task.status.state == TaskState::Running);
+        let running: Vec<_> = running
+            .map(|task| (task, totals.remove(&task.name()).unwrap_or_default()))
+            .collect();
         let is_http = running.iter().any(|(_, counts)| counts.is_http());
         let (canary, mut compared) = (service.canary(), Vec::new());
         for (task, counts) in running {
@@ -78,7 +88,13 @@ pub(super) fn summarize(
 
 /// Returns whether other tasks keep their connections on `edge` open, and its port could carry HTTP or gRPC.
 fn is_pinned(edge: &MapEdge) -> bool {
-    let MapEdge { caller, target, port, traffic, .. } = edge;
+    let MapEdge {
+        caller,
+        target,
+        port,
+        traffic,
+        ..
+    } = edge;
     matches!(caller.kind.as_str(), "service" | "container")
         && caller != target
         && traffic.open > traffic.opened / 4
@@ -91,7 +107,9 @@ fn suggestion(spec: &ServiceSpec, edges: &[MapEdge]) -> Option<String> {
     if labels.affinity || spec.endpoint.mode != EndpointMode::Vip {
         return None;
     }
-    let own = edges.iter().filter(|it| it.target.is_service() && it.target.name == name);
+    let own = edges
+        .iter()
+        .filter(|it| it.target.is_service() && it.target.name == name);
     let pinned = own.filter(|it| is_pinned(it) && !labels.protocols.contains_key(&it.port));
     let port = pinned.max_by_key(|it| it.traffic.sent)?.port;
     Some(format!(
@@ -104,7 +122,9 @@ fn suggestion(spec: &ServiceSpec, edges: &[MapEdge]) -> Option<String> {
 fn skew(tasks: &[(TaskTraffic, u64)]) -> Option<Skew> {
     let load = |(task, seconds): &&(TaskTraffic, u64)| {
         task.requests
-            .map_or(task.open.saturating_add(task.opened), |count| count.saturating_mul(3600) / seconds)
+            .map_or(task.open.saturating_add(task.opened), |count| {
+                count.saturating_mul(3600) / seconds
+            })
     };
     let (busiest, idlest) = (tasks.iter().max_by_key(load)?, tasks.iter().min_by_key(load)?);
     let is_uneven = load(&busiest) > load(&idlest).saturating_mul(SKEW_RATIO);
@@ -122,7 +142,10 @@ fn skew(tasks: &[(TaskTraffic, u64)]) -> Option<Skew> {
         _ => "a long-lived connection stays with one task",
     };
     let message = format!("uneven {unit}: {most} on {one}, {fewest} on {other}; {cause}");
-    is_uneven.then(|| Skew { service: busiest.service.clone(), message })
+    is_uneven.then(|| Skew {
+        service: busiest.service.clone(),
+        message,
+    })
 }
 
 #[cfg(test)]
@@ -132,18 +155,34 @@ mod tests {
     #[test]
     fn protocol_is_suggested_only_for_lasting_connections_between_tasks() {
         let pinned = |(kind, port, opened): (&str, u16, u64)| {
-            let mut edge = MapEdge { port, ..MapEdge::default() };
+            let mut edge = MapEdge {
+                port,
+                ..MapEdge::default()
+            };
             (edge.caller.kind, edge.traffic.open, edge.traffic.opened) = (kind.to_owned(), 1, opened);
             is_pinned(&edge)
         };
-        let edges = [("service", 9090, 1), ("service", 9090, 50), ("service", 5432, 0), ("outside", 9090, 0)];
+        let edges = [
+            ("service", 9090, 1),
+            ("service", 9090, 50),
+            ("service", 5432, 0),
+            ("outside", 9090, 0),
+        ];
         assert_eq!(edges.map(pinned), [true, false, false, false]);
     }
 
     #[test]
     fn skew_compares_request_rates_or_connections() {
-        let task =
-            |requests, open, seconds| (TaskTraffic { requests, open, ..TaskTraffic::default() }, seconds);
+        let task = |requests, open, seconds| {
+            (
+                TaskTraffic {
+                    requests,
+                    open,
+                    ..TaskTraffic::default()
+                },
+                seconds,
+            )
+        };
         assert!(skew(&[task(Some(600), 1, 60), task(Some(100), 1, 60)]).is_some());
         assert!(skew(&[task(Some(600), 1, 60), task(Some(100), 1, 10)]).is_none());
         assert!(skew(&[task(Some(9), 1, 60), task(Some(0), 0, 60)]).is_none());

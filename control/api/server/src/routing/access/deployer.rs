@@ -4,8 +4,8 @@ use axum::extract::Request;
 use axum::http::HeaderValue;
 use mesh_api::engine::filter::Filters;
 use mesh_api::percent_encode;
-use mesh_core::label::STACK;
 use mesh_core::store::Store;
+use mesh_model::label::STACK;
 
 use super::denied;
 use crate::error::ApiError;
@@ -31,7 +31,9 @@ pub fn admit(store: &Store, stack: &str, route: &Route, request: &mut Request) -
             request.uri().path()
         )));
     }
-    request.headers_mut().insert(IsDeployer::HEADER, HeaderValue::from_static("1"));
+    request
+        .headers_mut()
+        .insert(IsDeployer::HEADER, HeaderValue::from_static("1"));
     Ok(())
 }
 
@@ -40,8 +42,16 @@ fn add_filter(stack: &str, request: &mut Request) -> Result<(), ApiError> {
     let params = Params::of(request.uri());
     let mut filters = Filters::parse(params.text("filters"))?;
     filters.add("label", &format!("{STACK}={stack}"));
-    let flags = ["status", "obstacles"].map(|name| format!("&{name}={}", params.flag(name))).concat();
-    let uri = format!("{}?filters={}{flags}", request.uri().path(), percent_encode(&filters.to_json()));
-    *request.uri_mut() = uri.parse().map_err(|_| ApiError::field("filters", "they are too long"))?;
+    let flags = ["status", "obstacles"]
+        .map(|name| format!("&{name}={}", params.flag(name)))
+        .concat();
+    let uri = format!(
+        "{}?filters={}{flags}",
+        request.uri().path(),
+        percent_encode(&filters.to_json())
+    );
+    *request.uri_mut() = uri
+        .parse()
+        .map_err(|_| ApiError::field("filters", "they are too long"))?;
     Ok(())
 }

@@ -13,15 +13,20 @@ use futures_util::stream::BoxStream;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, DnsQueryRecord, Flow, Vip};
-use mesh_core::id::{ClusterId, NodeId, TaskId};
-use mesh_core::object::{Health, NodeDescription};
-use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_dns::question::{AnswerSource, Explanation, Question};
 use mesh_identity::{LockError, UnlockKey};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
+use mesh_manager::jobs::monitor::Monitor;
 use mesh_manager::node_clients::NodeClients;
+use mesh_model::id::{ClusterId, NodeId, TaskId};
+use mesh_model::object::{Health, NodeDescription};
+use mesh_model::spec::Role;
+use mesh_node_service::network::backends::Frontend;
+use mesh_node_service::network::flows::query::FlowQuery;
+use mesh_node_service::{ContainerBackend, NetworkBackend, ServiceError};
+use mesh_problems::Depth;
 use mesh_problems::NodeReport;
 use mesh_raft::{ForcedCluster, LogPosition};
 use mesh_rpc::proto::AttachRequest;
@@ -30,23 +35,20 @@ use mesh_runtime::health::log::HealthHistory;
 use mesh_runtime::images::Images;
 use mesh_runtime::native::{NativeConfig, NativeImages, VolumeStore};
 use mesh_runtime::volume::Volumes;
+use mesh_standalone::{SharedNetwork, StandaloneContainers};
+use mesh_watch::EventHistory;
+use mesh_watch::ReplicatedStore;
 use tokio::sync::{oneshot, watch};
 
 use super::{FakeDaemon, Membership, UNLOCK_KEY, description};
 use crate::admin::AdminBackend;
 use crate::admin::requests::{InitRequest, JoinRequest, JoinTokens, RestoreRequest};
-use crate::cluster::store::ReplicatedStore;
 use crate::cluster::{ClusterBackend, LocalState, NodeInfo};
 use crate::docker::DockerBackend;
-use crate::docker::engine::{Engine, SharedNetwork};
-use crate::docker::events::EventHistory;
-use crate::docker::standalone::StandaloneContainers;
+use crate::docker::engine::Engine;
 use crate::error::ApiError;
 use crate::observe::ObserveBackend;
-use crate::observe::diagnostics::Depth;
-use crate::observe::flows::query::FlowQuery;
 use crate::observe::metrics::{Metrics, NodeMetrics};
-use crate::observe::monitor::Monitor;
 
 #[async_trait]
 impl ClusterBackend for FakeDaemon {
@@ -106,9 +108,18 @@ impl AdminBackend for FakeDaemon {
 
     async fn preview_new_cluster(&self) -> Result<ForcedCluster, ApiError> {
         let store = self.manager()?.store();
-        let last = LogPosition { index: store.index(), term: 3 };
+        let last = LogPosition {
+            index: store.index(),
+            term: 3,
+        };
         let dropped = [(2, Some(([192, 0, 2, 12], 2377).into())), (3, None)].into();
-        Ok(ForcedCluster { raft_id: 1, dropped, uncertain: 2, last, store })
+        Ok(ForcedCluster {
+            raft_id: 1,
+            dropped,
+            uncertain: 2,
+            last,
+            store,
+        })
     }
 
     async fn restore(&self, _request: RestoreRequest) -> Result<NodeId, ApiError> {
@@ -131,7 +142,11 @@ impl AdminBackend for FakeDaemon {
             Membership::Locked => {
                 let key: UnlockKey = key.parse()?;
                 let right = UNLOCK_KEY.parse().is_ok_and(|right| key.matches(&right));
-                if right { Ok(()) } else { Err(LockError::WrongKey.into()) }
+                if right {
+                    Ok(())
+                } else {
+                    Err(LockError::WrongKey.into())
+                }
             }
         }
     }
@@ -146,7 +161,11 @@ impl AdminBackend for FakeDaemon {
     }
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
-        if force { Ok(()) } else { Err(unavailable("This node is the last manager.")) }
+        if force {
+            Ok(())
+        } else {
+            Err(unavailable("This node is the last manager."))
+        }
     }
 
     fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
@@ -171,9 +190,41 @@ impl DockerBackend for FakeDaemon {
         self.data_dir.path().to_owned()
     }
 
-    fn runtime(&self) -> Result<Arc<dyn Runtime>, ApiError> {
+    fn description(&self) -> NodeDescription {
+        description()
+    }
+
+    fn engine(&self) -> Option<Engine> {
+        self.data_dir
+            .path()
+            .join("docker.sock")
+            .exists()
+            .then(|| self.engine.clone())
+    }
+
+    /// Simulates attaching a container to overlay networks. Returns `None` if any network other than `app` is
+    /// requested.
+    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
+        let is_open = wanted.networks.iter().all(|joined| joined.network == "app");
+        Ok(is_open.then(|| SharedNetwork {
+            container: "other".to_owned(),
+            user: oneshot::channel().0,
+        }))
+    }
+
+    fn standalone(&self) -> Result<StandaloneContainers, ApiError> {
+        Err(ApiError::NoCluster)
+    }
+
+    fn map_usage(&self) -> Option<MapUsage> {
+        None
+    }
+}
+
+impl ContainerBackend for FakeDaemon {
+    fn runtime(&self) -> Result<Arc<dyn Runtime>, ServiceError> {
         match self.membership {
-            Membership::Outside | Membership::Locked => Err(ApiError::NoCluster),
+            Membership::Outside | Membership::Locked => Err(ApiError::NoCluster.into()),
             Membership::Worker | Membership::Manager => Ok(Arc::clone(&self.runtime)),
         }
     }
@@ -184,10 +235,6 @@ impl DockerBackend for FakeDaemon {
 
     fn health_history(&self, _: TaskId) -> HealthHistory {
         self.parts.health_log.history()
-    }
-
-    fn description(&self) -> NodeDescription {
-        description()
     }
 
     fn images(&self) -> Arc<dyn Images> {
@@ -203,25 +250,6 @@ impl DockerBackend for FakeDaemon {
     }
 
     fn refresh_volumes(&self) {}
-
-    fn engine(&self) -> Option<Engine> {
-        self.data_dir.path().join("docker.sock").exists().then(|| self.engine.clone())
-    }
-
-    /// Simulates attaching a container to overlay networks. Returns `None` if any network other than `app` is
-    /// requested.
-    async fn attach(&self, wanted: AttachRequest) -> Result<Option<SharedNetwork>, ApiError> {
-        let is_open = wanted.networks.iter().all(|joined| joined.network == "app");
-        Ok(is_open.then(|| SharedNetwork { container: "other".to_owned(), user: oneshot::channel().0 }))
-    }
-
-    fn standalone(&self) -> Result<StandaloneContainers, ApiError> {
-        Err(ApiError::NoCluster)
-    }
-
-    fn map_usage(&self) -> Option<MapUsage> {
-        None
-    }
 }
 
 #[async_trait]
@@ -232,44 +260,23 @@ impl ObserveBackend for FakeDaemon {
         index: u64,
         _: Duration,
     ) -> Result<ConvergenceStatus, ApiError> {
-        let waiting = if index > known { vec![NodeId::from_bits(1)] } else { Vec::new() };
-        Ok(ConvergenceStatus { converged: waiting.is_empty(), waiting })
-    }
-
-    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ApiError> {
-        Err(ApiError::NotManager)
-    }
-
-    fn traffic(&self) -> Result<Option<mesh_agent::network::recorder::TrafficRecorder>, ApiError> {
-        Ok(None)
-    }
-
-    async fn upstream(
-        &self,
-        _: &crate::observe::backends::Frontend,
-    ) -> Option<mesh_proxy::forward::Upstream> {
-        None
+        let waiting = if index > known {
+            vec![NodeId::from_bits(1)]
+        } else {
+            Vec::new()
+        };
+        Ok(ConvergenceStatus {
+            converged: waiting.is_empty(),
+            waiting,
+        })
     }
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         Ok(Vec::new())
     }
 
-    async fn flows(&self, _: FlowQuery) -> Result<Vec<Flow>, ApiError> {
-        Ok(vec![Flow { state: "established".to_owned(), ..Flow::default() }])
-    }
-
-    async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
-        let items = futures_util::stream::iter([Flow { event: "new".to_owned(), ..Flow::default() }]);
-        Ok(items.chain(futures_util::stream::pending()).boxed())
-    }
-
-    async fn report(&self, _: Depth) -> Result<NodeReport, ApiError> {
-        Ok(NodeReport::default())
-    }
-
-    fn monitor(&self) -> &Monitor {
-        &self.monitor
+    fn monitor(&self) -> Monitor {
+        self.monitor.clone()
     }
 
     async fn paths(&self) -> Result<Vec<mesh_api::mesh::PeerPath>, ApiError> {
@@ -277,20 +284,21 @@ impl ObserveBackend for FakeDaemon {
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
-        Ok(Counters { healed: 1, ..Counters::default() })
-    }
-
-    async fn policy_counts(&self) -> Result<Vec<mesh_policy::PolicyCount>, ApiError> {
-        self.dataplane().map(|_| Vec::new())
+        Ok(Counters {
+            healed: 1,
+            ..Counters::default()
+        })
     }
 
     async fn metrics(&self) -> Metrics {
         let is_manager = self.membership == Membership::Manager;
-        Metrics { node: NodeMetrics { is_manager, ..NodeMetrics::default() }, ..Metrics::default() }
-    }
-
-    fn disk_space(&self) -> Option<(u64, u64)> {
-        None
+        Metrics {
+            node: NodeMetrics {
+                is_manager,
+                ..NodeMetrics::default()
+            },
+            ..Metrics::default()
+        }
     }
 
     async fn follow_dns_queries(&self) -> Result<BoxStream<'static, DnsQueryRecord>, ApiError> {
@@ -300,14 +308,60 @@ impl ObserveBackend for FakeDaemon {
         }]);
         Ok(items.chain(futures_util::stream::pending()).boxed())
     }
+}
 
-    async fn explain_dns_query(&self, question: &Question) -> Result<Explanation, ApiError> {
+#[async_trait]
+impl NetworkBackend for FakeDaemon {
+    fn dataplane(&self) -> Result<Arc<mesh_dataplane::Dataplane>, ServiceError> {
+        Err(ApiError::NotManager.into())
+    }
+
+    fn traffic(&self) -> Result<Option<mesh_agent::network::recorder::TrafficRecorder>, ServiceError> {
+        Ok(None)
+    }
+
+    async fn upstream(&self, _: &Frontend) -> Option<mesh_proxy::forward::Upstream> {
+        None
+    }
+
+    async fn flows(&self, _: FlowQuery) -> Result<Vec<Flow>, ServiceError> {
+        Ok(vec![Flow {
+            state: "established".to_owned(),
+            ..Flow::default()
+        }])
+    }
+
+    async fn follow_flows(&self, _: FlowQuery) -> Result<BoxStream<'static, Flow>, ServiceError> {
+        let items = futures_util::stream::iter([Flow {
+            event: "new".to_owned(),
+            ..Flow::default()
+        }]);
+        Ok(items.chain(futures_util::stream::pending()).boxed())
+    }
+
+    async fn report(&self, _: Depth) -> Result<NodeReport, ServiceError> {
+        Ok(NodeReport::default())
+    }
+
+    async fn policy_counts(&self) -> Result<Vec<mesh_policy::PolicyCount>, ServiceError> {
+        self.dataplane().map(|_| Vec::new())
+    }
+
+    fn disk_space(&self) -> Option<(u64, u64)> {
+        None
+    }
+
+    async fn explain_dns_query(&self, question: &Question) -> Result<Explanation, ServiceError> {
         Ok(Explanation {
             code: "NXDOMAIN".to_owned(),
             records: Vec::new(),
             source: AnswerSource::Table,
             reason: format!("{} {}", question.name, question.kind),
         })
+    }
+
+    fn faults(&self) -> Vec<String> {
+        self.membership_errors()
     }
 }
 
@@ -328,5 +382,8 @@ impl FakeDaemon {
 /// Returns a 503 error with `message`, like the errors that the real daemon returns for init, join and leave requests.
 /// The real errors are tested in `meshd::error`.
 fn unavailable(message: &str) -> ApiError {
-    ApiError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, message: message.to_owned() }
+    ApiError::Refused {
+        status: StatusCode::SERVICE_UNAVAILABLE,
+        message: message.to_owned(),
+    }
 }

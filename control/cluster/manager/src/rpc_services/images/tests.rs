@@ -51,12 +51,18 @@ impl Nodes {
         let mut spec = service_spec("web", 3);
         image.clone_into(&mut spec.task.container.image);
         let service = cluster.create_service(spec).unwrap();
-        cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 3).unwrap();
+        cluster
+            .run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 3)
+            .unwrap();
         let store = cluster.store;
         let mut ids: Vec<_> = nodes(&store, Role::Manager).collect();
         ids.extend(nodes(&store, Role::Worker));
         let service = ImagesService::new(Arc::new(FixedStore(store.clone())), NodeClients::default());
-        Self { service, store, ids: ids.try_into().unwrap() }
+        Self {
+            service,
+            store,
+            ids: ids.try_into().unwrap(),
+        }
     }
 
     /// Connects a fake node. `answer` maps the path of a gRPC method to its response body, or to `None` for `NotFound`.
@@ -65,7 +71,9 @@ impl Nodes {
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         let answer = service_fn(move |request: http::Request<_>| async move {
             let answer = answer(request.uri().path());
-            let Some(body) = answer else { return Ok(Status::not_found("no such image").into_http()) };
+            let Some(body) = answer else {
+                return Ok(Status::not_found("no such image").into_http());
+            };
             let mut trailers = http::HeaderMap::new();
             Status::ok("").add_header(&mut trailers).unwrap();
             let body = body.with_trailers(std::future::ready(Some(Ok(trailers))));
@@ -80,7 +88,9 @@ impl Nodes {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(Duration::from_secs(30), connected).await.expect("the fake node did not respond");
+        timeout(Duration::from_secs(30), connected)
+            .await
+            .expect("the fake node did not respond");
     }
 
     async fn fetch(
@@ -90,9 +100,16 @@ impl Nodes {
     ) -> Result<Response<<ImagesService as Images>::FetchStream>, Status> {
         let task = self.store.tasks().find(|task| task.node == Some(node)).unwrap();
         let not_from = not_from.iter().map(ToString::to_string).collect();
-        let request = FetchImageRequest { task_id: task.id.to_string(), not_from, ..Default::default() };
+        let request = FetchImageRequest {
+            task_id: task.id.to_string(),
+            not_from,
+            ..Default::default()
+        };
         let mut request = Request::new(request);
-        request.extensions_mut().insert(Caller { node, role: Role::Worker });
+        request.extensions_mut().insert(Caller {
+            node,
+            role: Role::Worker,
+        });
         self.service.fetch(request).await
     }
 
@@ -100,21 +117,34 @@ impl Nodes {
     /// that supplied it, or the gRPC status code of the error.
     async fn source(&self, node: NodeId, not_from: &[NodeId]) -> Result<NodeId, Code> {
         let answer = self.fetch(node, not_from).await.map_err(|status| status.code())?;
-        Ok(answer.metadata().get(IMAGE_SOURCE).unwrap().to_str().unwrap().parse().unwrap())
+        Ok(answer
+            .metadata()
+            .get(IMAGE_SOURCE)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .parse()
+            .unwrap())
     }
 }
 
 /// Simulates a node that has the image. Returns the image's description for `DescribeImage`, and an endless archive for
 /// any other RPC.
 fn has_image(path: &str) -> Option<Body> {
-    let piece = grpc_frame(&Piece { data: vec![0; 16 << 10] });
+    let piece = grpc_frame(&Piece {
+        data: vec![0; 16 << 10],
+    });
     let archive = stream::repeat(Ok::<_, Infallible>(piece));
     describe_only(path).or_else(|| Some(Body::from_stream(archive)))
 }
 
 fn describe_only(path: &str) -> Option<Body> {
-    let description = ImageDescription { id: ID.to_owned(), ..ImageDescription::default() };
-    path.ends_with("/DescribeImage").then(|| grpc_frame(&description).into())
+    let description = ImageDescription {
+        id: ID.to_owned(),
+        ..ImageDescription::default()
+    };
+    path.ends_with("/DescribeImage")
+        .then(|| grpc_frame(&description).into())
 }
 
 /// Encodes an uncompressed, length-prefixed gRPC message.
@@ -146,7 +176,11 @@ async fn stalled_image_download_does_not_block_other_nodes() {
 async fn image_fetch_skips_node_that_fails_to_send_the_image() {
     let nodes = Nodes::new(&format!("me/app:1@{ID}"));
     let [manager, liar, honest] = nodes.ids;
-    assert_eq!(nodes.source(manager, &[]).await, Err(Code::Unavailable), "no node is connected yet");
+    assert_eq!(
+        nodes.source(manager, &[]).await,
+        Err(Code::Unavailable),
+        "no node is connected yet"
+    );
     nodes.connect(liar, describe_only).await;
     nodes.connect(honest, has_image).await;
     assert_eq!(nodes.source(manager, &[]).await, Ok(honest));
@@ -169,17 +203,30 @@ async fn image_without_digest_is_fetched_only_from_managers() {
 async fn only_manager_can_locate_and_fetch_images_without_task() {
     fn from<T>(node: NodeId, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.extensions_mut().insert(Caller { node, role: Role::Worker });
+        request.extensions_mut().insert(Caller {
+            node,
+            role: Role::Worker,
+        });
         request
     }
     let nodes = Nodes::new("web:1");
     let [manager, holder, worker] = nodes.ids;
     nodes.connect(holder, has_image).await;
     for (node, expected) in [(manager, None), (worker, Some(Code::FailedPrecondition))] {
-        let request = FetchImageRequest { spare: format!("me/app:1@{ID}"), ..Default::default() };
+        let request = FetchImageRequest {
+            spare: format!("me/app:1@{ID}"),
+            ..Default::default()
+        };
         let fetched = nodes.service.fetch(from(node, request)).await.err();
-        let located = nodes.service.locate(from(node, ImageReferences::default())).await.err();
-        assert_eq!([fetched, located].map(|error| error.map(|status| status.code())), [expected; 2]);
+        let located = nodes
+            .service
+            .locate(from(node, ImageReferences::default()))
+            .await
+            .err();
+        assert_eq!(
+            [fetched, located].map(|error| error.map(|status| status.code())),
+            [expected; 2]
+        );
     }
 }
 
@@ -190,11 +237,26 @@ async fn list_of_nodes_that_have_image_omits_caller_and_unreachable_nodes() {
     nodes.connect(holder, has_image).await;
     nodes.connect(node, has_image).await;
     let find = async |reference: &str| {
-        let mut request = Request::new(ImageReference { reference: reference.to_owned() });
-        request.extensions_mut().insert(Caller { node, role: Role::Worker });
-        nodes.service.find_copies(request).await.map(|response| response.into_inner().copies)
+        let mut request = Request::new(ImageReference {
+            reference: reference.to_owned(),
+        });
+        request.extensions_mut().insert(Caller {
+            node,
+            role: Role::Worker,
+        });
+        nodes
+            .service
+            .find_copies(request)
+            .await
+            .map(|response| response.into_inner().copies)
     };
-    assert_eq!(find(ID).await.unwrap(), [ImageCopy { node_id: holder.to_string(), collectable: false }]);
+    assert_eq!(
+        find(ID).await.unwrap(),
+        [ImageCopy {
+            node_id: holder.to_string(),
+            collectable: false
+        }]
+    );
     assert_eq!(find("me/app:1").await.unwrap_err().code(), Code::InvalidArgument);
 }
 
@@ -202,8 +264,13 @@ async fn list_of_nodes_that_have_image_omits_caller_and_unreachable_nodes() {
 async fn image_is_reported_as_needed_if_service_uses_its_digest_or_tag() {
     let (digest, pinned) = (format!("other@{ID}"), format!("nginx:1@{ID}"));
     let offered = [ID, &digest, "nginx:1", "nginx:2"];
-    for (image, needed) in [(pinned.as_str(), &offered[..2]), ("docker.io/library/nginx:1", &offered[2..3])] {
-        let request = Request::new(ImageReferences { references: offered.map(str::to_owned).to_vec() });
+    for (image, needed) in [
+        (pinned.as_str(), &offered[..2]),
+        ("docker.io/library/nginx:1", &offered[2..3]),
+    ] {
+        let request = Request::new(ImageReferences {
+            references: offered.map(str::to_owned).to_vec(),
+        });
         let response = Nodes::new(image).service.filter_needed(request).await.unwrap();
         assert_eq!(response.into_inner().references, needed, "{image}");
     }
@@ -213,11 +280,16 @@ async fn image_is_reported_as_needed_if_service_uses_its_digest_or_tag() {
 fn node_can_look_up_only_tasks_assigned_to_it() {
     let mut cluster = VirtualCluster::new(2, 1);
     let service = cluster.create_service(service_spec("web", 1)).unwrap();
-    cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1).unwrap();
+    cluster
+        .run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1)
+        .unwrap();
     let task = cluster.store.service_tasks(service).next().unwrap();
     for node in cluster.store.nodes() {
         let mut request = Request::new(());
-        request.extensions_mut().insert(Caller { node: node.id, role: Role::Worker });
+        request.extensions_mut().insert(Caller {
+            node: node.id,
+            role: Role::Worker,
+        });
         let given = task_of_caller(&cluster.store, &request, &task.id.to_string());
         if task.node == Some(node.id) {
             assert_eq!(given.unwrap(), *task);
@@ -232,22 +304,37 @@ fn node_can_look_up_only_tasks_assigned_to_it() {
 fn unschedulable_node_remains_an_image_source() {
     let mut cluster = VirtualCluster::new(2, 1);
     let service = cluster.create_service(service_spec("web", 1)).unwrap();
-    cluster.run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1).unwrap();
+    cluster
+        .run_until(Duration::from_mins(1), |cluster| cluster.running(service) == 1)
+        .unwrap();
     let task = Task::clone(cluster.store.service_tasks(service).next().unwrap());
     let node = task.node.unwrap();
     cluster.report_unschedulable(node, "its disk is full");
     cluster.run_for(Duration::from_secs(1));
-    assert_eq!(find_node_running_image(&cluster.store, &task, &BTreeSet::new()), Some(node));
-    assert_eq!(find_node_running_image(&cluster.store, &task, &BTreeSet::from([node])), None);
+    assert_eq!(
+        find_node_running_image(&cluster.store, &task, &BTreeSet::new()),
+        Some(node)
+    );
+    assert_eq!(
+        find_node_running_image(&cluster.store, &task, &BTreeSet::from([node])),
+        None
+    );
     cluster.silence(node);
     cluster.run_for(Duration::from_secs(5));
-    assert_eq!(find_node_running_image(&cluster.store, &task, &BTreeSet::new()), None);
+    assert_eq!(
+        find_node_running_image(&cluster.store, &task, &BTreeSet::new()),
+        None
+    );
 }
 
 #[tokio::test]
 async fn request_with_too_many_entries_is_refused() {
     let nodes = Nodes::new("web:1");
-    let refused = nodes.fetch(nodes.ids[1], &vec![nodes.ids[2]; ENTRIES_MAX + 1]).await.err().unwrap();
+    let refused = nodes
+        .fetch(nodes.ids[1], &vec![nodes.ids[2]; ENTRIES_MAX + 1])
+        .await
+        .err()
+        .unwrap();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(limits::is_listed(NODE_REPORTS, nodes.ids[1]));
 }

@@ -3,14 +3,14 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use futures_util::{Stream, StreamExt};
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 use mesh_rpc::proto::Piece;
 use mesh_rpc::{IMAGE_BEGIN_TIMEOUT, MAX_CONCURRENT_IMAGE_FETCHES};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,7 +50,7 @@ impl Transfers {
     /// Registers a transfer to the node `to`. If that node already has `MAX_TRANSFERS_PER_NODE` transfers, the oldest
     /// of them is cancelled.
     pub fn begin(&self, to: NodeId) -> Transfer {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let of_node = all.entry(to).or_default();
         of_node.retain(|transfer| !transfer.is_cancelled());
         if of_node.len() >= MAX_TRANSFERS_PER_NODE
@@ -86,7 +86,9 @@ impl Drop for Transfer {
 
 /// Returns how long to wait for the source node to start sending an image. `size` is the image's size in bytes.
 pub fn first_byte_timeout(size: u64) -> Duration {
-    PROGRESS_TIMEOUT.saturating_add(Duration::from_secs(size / MIN_DISK_RATE)).min(IMAGE_BEGIN_TIMEOUT)
+    PROGRESS_TIMEOUT
+        .saturating_add(Duration::from_secs(size / MIN_DISK_RATE))
+        .min(IMAGE_BEGIN_TIMEOUT)
 }
 
 /// Relays an image archive to a node as a stream of chunks. The parameter `begin` is the maximum time to wait for the
@@ -101,7 +103,9 @@ pub fn relay(
     mesh_rpc::priority::normal().spawn(async move {
         // Reserve one slot in the channel for the error of a failed transfer. Without the reservation, the error could
         // not be sent once the receiver stops reading and the channel fills up.
-        let Ok(error_slot) = to.clone().reserve_owned().await else { return };
+        let Ok(error_slot) = to.clone().reserve_owned().await else {
+            return;
+        };
         let passed = tokio::select! {
             passed = transfer.run(forward(archive.into_data_stream(), begin, &to)) => passed,
             // Stop relaying, because the receiving node has disconnected or cancelled the call.
@@ -120,12 +124,16 @@ async fn forward(archive: BodyDataStream, begin: Duration, to: &mpsc::Sender<Chu
     };
     let slow = stalled(PROGRESS_TIMEOUT);
     let mut archive = pin!(archive.peekable());
-    timeout(begin, archive.as_mut().peek()).await.map_err(stalled(begin))?;
+    timeout(begin, archive.as_mut().peek())
+        .await
+        .map_err(stalled(begin))?;
     let (mut passed, mut deadline) = (0, Instant::now() + PROGRESS_TIMEOUT);
     while let Some(data) = timeout_at(deadline, archive.next()).await.map_err(slow)? {
         let data = data.map_err(|error| Status::unavailable(error.to_string()))?;
         passed += data.len();
-        let sent = timeout_at(deadline, to.send(Ok(Piece { data: data.into() }))).await.map_err(slow)?;
+        let sent = timeout_at(deadline, to.send(Ok(Piece { data: data.into() })))
+            .await
+            .map_err(slow)?;
         if sent.is_err() {
             return Ok(());
         }
@@ -172,7 +180,10 @@ mod tests {
         let begin = |archive| relay(archive, PROGRESS_TIMEOUT, transfers.begin(NodeId::from_bits(1)));
         let unread = begin(endless(Duration::ZERO));
         tokio::time::sleep(PROGRESS_TIMEOUT * 2).await;
-        assert_eq!(end(unread).await, (Some(tonic::Code::DeadlineExceeded), (QUEUE_CAPACITY - 1) * PIECE));
+        assert_eq!(
+            end(unread).await,
+            (Some(tonic::Code::DeadlineExceeded), (QUEUE_CAPACITY - 1) * PIECE)
+        );
 
         let trickle = begin(endless(PROGRESS_TIMEOUT / 2));
         assert_eq!(end(trickle).await.0, Some(tonic::Code::DeadlineExceeded));
@@ -181,7 +192,10 @@ mod tests {
             tokio::time::sleep(PROGRESS_TIMEOUT / 5).await;
             Ok::<_, std::io::Error>(Bytes::from(vec![0; PIECE]))
         });
-        assert_eq!(end(begin(Body::from_stream(slow.boxed()))).await, (None, 100 * PIECE));
+        assert_eq!(
+            end(begin(Body::from_stream(slow.boxed()))).await,
+            (None, 100 * PIECE)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -196,8 +210,16 @@ mod tests {
         };
         for (size, time, received) in [
             (5 << 30, Duration::from_mins(5), (None, PIECE)),
-            (5 << 20, Duration::from_mins(5), (Some(tonic::Code::DeadlineExceeded), 0)),
-            (u64::MAX, Duration::from_hours(1), (Some(tonic::Code::DeadlineExceeded), 0)),
+            (
+                5 << 20,
+                Duration::from_mins(5),
+                (Some(tonic::Code::DeadlineExceeded), 0),
+            ),
+            (
+                u64::MAX,
+                Duration::from_hours(1),
+                (Some(tonic::Code::DeadlineExceeded), 0),
+            ),
         ] {
             let transfer = transfers.begin(NodeId::from_bits(1));
             assert_eq!(
@@ -214,9 +236,14 @@ mod tests {
         let [one, two] = [1, 2].map(NodeId::from_bits);
         let other = transfers.begin(two);
         drop(transfers.begin(one));
-        let mut own: Vec<_> = (0..MAX_TRANSFERS_PER_NODE).map(|_| transfers.begin(one)).collect();
+        let mut own: Vec<_> = (0..MAX_TRANSFERS_PER_NODE)
+            .map(|_| transfers.begin(one))
+            .collect();
         let has_ended = |transfer: &Transfer| transfer.0.is_cancelled();
-        assert!(!own.iter().any(has_ended), "a finished transfer should not count towards the limit");
+        assert!(
+            !own.iter().any(has_ended),
+            "a finished transfer should not count towards the limit"
+        );
         own.push(transfers.begin(one));
         assert_eq!(own.iter().position(has_ended), Some(0));
         assert!(!has_ended(&other) && own.iter().filter(|transfer| has_ended(transfer)).count() == 1);

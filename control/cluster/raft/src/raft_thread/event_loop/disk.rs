@@ -88,7 +88,9 @@ impl<D: Disk> EventLoop<D> {
     fn finish_reencryption(&mut self) -> Result<(), FlushError> {
         match self.disk.rewrite() {
             Ok(()) => {
-                self.reencrypting.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
+                self.reencrypting
+                    .drain(..)
+                    .for_each(|reply| drop(reply.send(Ok(()))));
                 Ok(())
             }
             Err(DiskError::Full { path }) => {
@@ -111,12 +113,15 @@ impl<D: Disk> EventLoop<D> {
     fn handle_disk_error(&mut self, error: DiskError) -> Result<(), FlushError> {
         let alarm = match error {
             DiskError::Full { path } => Alarm::DiskFull { path },
-            DiskError::Io { .. } => Alarm::DiskFailed { reason: error.to_string() },
+            DiskError::Io { .. } => Alarm::DiskFailed {
+                reason: error.to_string(),
+            },
             _ => return Err(error.into()),
         };
         if self.alarm.is_none() {
             tracing::error!(%alarm, "disk write failed; Raft is rejecting writes");
-            self.publisher.send(self.driver.replica().node().resignation().into_iter().collect());
+            self.publisher
+                .send(self.driver.replica().node().resignation().into_iter().collect());
         }
         self.publisher.interrupt(&alarm);
         self.alarm = Some(alarm);

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, PeerView};
-use mesh_core::encryption::Stage;
-use mesh_core::id::{NetworkId, NodeId};
-use mesh_core::object::GATEWAY_NETWORK;
+use mesh_dataplane::Withdrawals;
 use mesh_dataplane::desired::Encryption;
 use mesh_encryption::{PeerSettings, PublicKey, Settings};
+use mesh_model::assignment::{AssignmentSet, EndpointView, PeerView};
+use mesh_model::encryption::Stage;
+use mesh_model::id::{NetworkId, NodeId};
+use mesh_model::object::GATEWAY_NETWORK;
 
 use crate::network::facts::{LocalTask, NodeFacts};
 
@@ -28,7 +29,9 @@ pub(crate) fn is_protected_here(set: &AssignmentSet, task: &LocalTask, network: 
             || task.endpoints.iter().any(|it| is_encrypted(set, it.network));
     }
     let is_published = set.networks.get(&network).is_some_and(|view| view.ingress);
-    task.endpoints.iter().any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))
+    task.endpoints
+        .iter()
+        .any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))
 }
 
 /// Returns the extent to which this node's dataplane encrypts.
@@ -57,14 +60,18 @@ pub struct DesiredEncryption {
 
 impl DesiredEncryption {
     /// Returns the settings for `node`, or `None` if it encrypts nothing.
-    pub fn of(set: &AssignmentSet, node: &NodeFacts) -> Option<Self> {
+    pub fn of(set: &AssignmentSet, node: &NodeFacts, withdrawals: &Withdrawals) -> Option<Self> {
         if level(set) == Encryption::Unused {
             return None;
         }
         let (stage, peers) = (set.settings.encryption, peers(set, node));
         let is_relay = |id: &NodeId| stage != Stage::Off && set.managers.contains_key(id);
         let peer_settings = |(id, peer): &(NodeId, &PeerView)| {
-            let own = if peer.candidates.is_empty() { &[peer.address] } else { &peer.candidates[..] };
+            let own = if peer.candidates.is_empty() {
+                &[peer.address]
+            } else {
+                &peer.candidates[..]
+            };
             PeerSettings {
                 keys: keys(peer),
                 mtu: node.path_mtu,
@@ -77,12 +84,22 @@ impl DesiredEncryption {
         };
         let settings = Settings {
             keys: Vec::new(),
-            peers: peers.iter().map(|(number, peer)| (*number, peer_settings(peer))).collect(),
-            relays: peers.iter().filter(|(_, (id, _))| is_relay(id)).map(|(number, _)| *number).collect(),
+            peers: peers
+                .iter()
+                .map(|(number, peer)| (*number, peer_settings(peer)))
+                .collect(),
+            relays: peers
+                .iter()
+                .filter(|(_, (id, _))| is_relay(id))
+                .map(|(number, _)| *number)
+                .collect(),
             is_relay: is_relay(&node.id),
             source: (stage == Stage::Off).then_some(node.data_path_addr),
+            withdrawals: withdrawals.encode(),
         };
-        let awaited = peers.iter().filter(|(_, (_, peer))| stage.tests_paths() && !peer.is_away);
+        let awaited = peers
+            .iter()
+            .filter(|(_, (_, peer))| stage.tests_paths() && !peer.is_away);
         let distributed_keys = set.peers.get(&node.id).map(keys).unwrap_or_default();
         Some(Self {
             settings,
@@ -98,13 +115,22 @@ fn peers<'a>(set: &'a AssignmentSet, node: &NodeFacts) -> BTreeMap<Ipv4Addr, (No
     let protected = set.endpoints.values().filter(|view| is_protected(set, view));
     // Every node forwards published ports.
     let needs_all = set.settings.encryption != Stage::Off
-        || set.endpoints.values().any(|view| view.is_encrypted && view.node == node.id);
-    let mut is_away: BTreeMap<_, _> =
-        set.peers.iter().filter(|_| needs_all).map(|(id, peer)| (*id, peer.is_away)).collect();
+        || set
+            .endpoints
+            .values()
+            .any(|view| view.is_encrypted && view.node == node.id);
+    let mut is_away: BTreeMap<_, _> = set
+        .peers
+        .iter()
+        .filter(|_| needs_all)
+        .map(|(id, peer)| (*id, peer.is_away))
+        .collect();
     is_away.extend(protected.map(|view| (view.node, view.node_is_away)));
     // Two nodes can have the same number if a machine rejoins with a new node ID. The live node must come last.
     let nodes: BTreeSet<_> = is_away.into_iter().map(|(id, is_away)| (!is_away, id)).collect();
-    let views = nodes.into_iter().filter_map(|(_, id)| Some((id, set.peers.get(&id)?)));
+    let views = nodes
+        .into_iter()
+        .filter_map(|(_, id)| Some((id, set.peers.get(&id)?)));
     let numbered = views.filter_map(|(id, peer)| match peer.address {
         IpAddr::V4(number) if id != node.id && number != node.number(set) => Some((number, (id, peer))),
         _ => None,
@@ -113,5 +139,8 @@ fn peers<'a>(set: &'a AssignmentSet, node: &NodeFacts) -> BTreeMap<Ipv4Addr, (No
 }
 
 fn keys(peer: &PeerView) -> Vec<PublicKey> {
-    peer.public_keys.iter().filter_map(|text| PublicKey::parse(text)).collect()
+    peer.public_keys
+        .iter()
+        .filter_map(|text| PublicKey::parse(text))
+        .collect()
 }

@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mesh_core::time::Timestamp;
 use mesh_encryption::{PrivateKey, PublicKey};
 use mesh_identity::files::write_private;
+use mesh_model::time::Timestamp;
 use minicbor::{Decode, Encode};
 use tokio::sync::watch;
 
@@ -43,7 +43,10 @@ impl KeyRingFile {
             }
             Err(_) => persisted,
         };
-        Self { path, encoded: watch::Sender::new(encoded) }
+        Self {
+            path,
+            encoded: watch::Sender::new(encoded),
+        }
     }
 
     /// Returns the latest key ring, or `None` if the node has none yet.
@@ -68,7 +71,10 @@ impl KeyRing {
     /// Returns a key ring with a new key that is generated from `random`. The current key becomes the previous key.
     pub fn rotated(&self, random: [u8; 32]) -> Self {
         Self {
-            keys: [PrivateKey::new(random)].into_iter().chain(self.keys.first().cloned()).collect(),
+            keys: [PrivateKey::new(random)]
+                .into_iter()
+                .chain(self.keys.first().cloned())
+                .collect(),
             distributed_since: None,
         }
     }
@@ -79,13 +85,17 @@ impl KeyRing {
     pub fn confirmed(&self, distributed_keys: &[PublicKey], now: Timestamp) -> Option<Self> {
         let is_new = self.distributed_since.is_none_or(|since| since > now)
             && distributed_keys.contains(&self.keys.first()?.public());
-        is_new.then(|| Self { keys: self.keys.clone(), distributed_since: Some(now) })
+        is_new.then(|| Self {
+            keys: self.keys.clone(),
+            distributed_since: Some(now),
+        })
     }
 
     /// Returns the time left until the next key rotation. A rotation is due one `period` after the managers started
     /// distributing the newest key. Returns `None` if they have not started yet.
     pub fn due_in(&self, period: Duration, now: Timestamp) -> Option<Duration> {
-        self.distributed_since.map(|since| period.saturating_sub(now.since(since)))
+        self.distributed_since
+            .map(|since| period.saturating_sub(now.since(since)))
     }
 }
 
@@ -107,7 +117,13 @@ mod tests {
         );
         let stepped_back = late - period * 100;
         let restarted = ring.confirmed(&[new, old], stepped_back).unwrap();
-        assert_eq!(restarted.due_in(period, stepped_back + period), Some(Duration::ZERO));
-        assert_eq!(ring.rotated([3; 32]).keys, [3, 2].map(|byte| PrivateKey::new([byte; 32])));
+        assert_eq!(
+            restarted.due_in(period, stepped_back + period),
+            Some(Duration::ZERO)
+        );
+        assert_eq!(
+            ring.rotated([3; 32]).keys,
+            [3, 2].map(|byte| PrivateKey::new([byte; 32]))
+        );
     }
 }

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_core::assignment::{AssignmentSet, GatewayView, ServiceView};
-use mesh_core::id::{SecretId, ServiceId};
-use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
 use mesh_dataplane::desired::{TASK_CLIENT, ipv6_address};
+use mesh_model::assignment::{AssignmentSet, GatewayView, ServiceView};
+use mesh_model::id::{SecretId, ServiceId};
+use mesh_model::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
 use mesh_policy::Label;
 use mesh_proxy::forward::Upstream;
 use mesh_proxy::gateway::protocol::{Certificate, Secret, Service, Settings, Table};
@@ -62,35 +62,61 @@ impl GatewayRenderer {
             let network = set.networks.get(&GATEWAY_NETWORK);
             network.is_some_and(|it| it.gateways.contains_key(&facts.node.id)) && set.has_routes()
         };
-        self.view = set.gateway.clone().or_else(|| self.view.take().filter(may_linger));
+        self.view = set
+            .gateway
+            .clone()
+            .or_else(|| self.view.take().filter(may_linger));
         let Some(view) = &self.view else {
-            *self = Self { is_restored: self.is_restored, ..Self::default() };
+            *self = Self {
+                is_restored: self.is_restored,
+                ..Self::default()
+            };
             return;
         };
         let all = || self.names.keys().chain(set.services.keys()).copied().collect();
-        let mut changed = changed.filter(|_| self.desired.is_some()).cloned().unwrap_or_else(all);
-        let secrets = view.secrets.values().copied().filter(|id| set.secrets.contains_key(id)).collect();
+        let mut changed = changed
+            .filter(|_| self.desired.is_some())
+            .cloned()
+            .unwrap_or_else(all);
+        let secrets = view
+            .secrets
+            .values()
+            .copied()
+            .filter(|id| set.secrets.contains_key(id))
+            .collect();
         if std::mem::replace(&mut self.secrets, secrets) != self.secrets {
             changed.extend(&self.protected);
         }
         let mut table = self.desired.take().map(|it| it.table).unwrap_or_default();
         // Remove first, because a new service can have the name of a removed service.
         for id in &changed {
-            self.names.remove(id).and_then(|name| table.services.remove(&name));
+            self.names
+                .remove(id)
+                .and_then(|name| table.services.remove(&name));
             self.protected.remove(id);
         }
         let present = changed.iter().filter_map(|id| set.services.get_key_value(id));
         for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
             self.names.insert(*id, view.name.clone());
-            self.protected.extend(view.routing.password_secrets().next().map(|_| *id));
+            self.protected
+                .extend(view.routing.password_secrets().next().map(|_| *id));
             let upstream = upstream(set, facts, *id, view, GATEWAY_NETWORK, endpoints.get(id));
-            table.services.insert(view.name.clone(), service(set, view, upstream));
+            table
+                .services
+                .insert(view.name.clone(), service(set, view, upstream));
         }
         for change in self.certificates.diff(&set.certificates) {
             match change {
-                DiffItem::Add(host, view) | DiffItem::Update { new: (host, view), .. } => {
+                DiffItem::Add(host, view)
+                | DiffItem::Update {
+                    new: (host, view), ..
+                } => {
                     let key = Secret(view.key.expose().to_owned());
-                    let certificate = Certificate { chain: view.chain.clone(), key, validity: view.validity };
+                    let certificate = Certificate {
+                        chain: view.chain.clone(),
+                        key,
+                        validity: view.validity,
+                    };
                     table.certificates.insert(host.clone(), certificate)
                 }
                 DiffItem::Remove(host, _) => table.certificates.remove(host),
@@ -102,8 +128,15 @@ impl GatewayRenderer {
             https_port: view.https_port,
             trusted_proxies: view.trusted_proxies.clone(),
             proxy_protocol: view.proxy_protocol,
-            nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
-            task_client: set.settings.ipv6.map(|seed| ipv6_address(seed, TASK_CLIENT).into()),
+            nodes: if view.trusted_proxies.is_empty() {
+                Vec::new()
+            } else {
+                node_addresses(set)
+            },
+            task_client: set
+                .settings
+                .ipv6
+                .map(|seed| ipv6_address(seed, TASK_CLIENT).into()),
             challenges: set.challenges.clone().into_iter().collect(),
             ..Settings::default()
         };
@@ -119,22 +152,42 @@ impl GatewayRenderer {
 /// Returns the addresses of all nodes. A worker could claim a proxy's address, so only gateway nodes need no proof.
 /// Neither do IPv6 addresses, which nothing proves.
 fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
-    let gateways = set.networks.get(&GATEWAY_NETWORK).into_iter().flat_map(|it| it.gateways.keys());
+    let gateways = set
+        .networks
+        .get(&GATEWAY_NETWORK)
+        .into_iter()
+        .flat_map(|it| it.gateways.keys());
     let claimed = gateways
         .filter_map(|node| set.peers.get(node))
         .flat_map(|peer| peer.addresses.iter().copied().chain([peer.address]));
-    let ipv6 = set.peers.values().flat_map(|peer| &peer.addresses).copied().filter(IpAddr::is_ipv6);
-    let proven = set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address);
+    let ipv6 = set
+        .peers
+        .values()
+        .flat_map(|peer| &peer.addresses)
+        .copied()
+        .filter(IpAddr::is_ipv6);
+    let proven = set
+        .peers
+        .values()
+        .filter(|peer| !peer.is_unproven)
+        .map(|peer| peer.address);
     proven.chain(claimed).chain(ipv6).collect()
 }
 
 fn service(set: &AssignmentSet, view: &ServiceView, upstream: Upstream) -> Service {
     let secret = |name: &String| {
-        Some((name.clone(), Secret(String::from_utf8_lossy(set.route_secret(name)?.expose()).into_owned())))
+        Some((
+            name.clone(),
+            Secret(mesh_text::decode(set.route_secret(name)?.expose()).into_owned()),
+        ))
     };
     Service {
         routing: Routing::clone(&view.routing),
-        clients: view.clients.as_ref().and_then(|it| it.list(Label::Clients)).cloned(),
+        clients: view
+            .clients
+            .as_ref()
+            .and_then(|it| it.list(Label::Clients))
+            .cloned(),
         secrets: view.routing.password_secrets().filter_map(secret).collect(),
         upstream,
     }

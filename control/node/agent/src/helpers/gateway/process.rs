@@ -43,7 +43,13 @@ impl Process {
             latest.send_replace(outcome.err().map(ToString::to_string));
             observer(outcome);
         });
-        Self { control, failure, noticed_at: Instant::now(), supervisor, phase: Phase::Unknown }
+        Self {
+            control,
+            failure,
+            noticed_at: Instant::now(),
+            supervisor,
+            phase: Phase::Unknown,
+        }
     }
 
     pub fn is_published(&self) -> bool {
@@ -52,7 +58,11 @@ impl Process {
 
     /// Returns the table that was last sent to the process.
     pub fn table(&self) -> Option<&Table> {
-        if let Phase::Published(_, table) = &self.phase { Some(table) } else { None }
+        if let Phase::Published(_, table) = &self.phase {
+            Some(table)
+        } else {
+            None
+        }
     }
 
     /// Waits until the process serves `table`, or has failed to. The supervisor keeps trying after a failure.
@@ -65,15 +75,18 @@ impl Process {
         }
         let table = Arc::new(table);
         let status = self.supervisor.publish(launch.clone(), Arc::clone(&table)).await;
-        self.noticed_at =
-            Instant::now() + status.map(|it| it.notice.min(READINESS_NOTICE)).unwrap_or_default();
+        self.noticed_at = Instant::now()
+            + status
+                .map(|it| it.notice.min(READINESS_NOTICE))
+                .unwrap_or_default();
         self.phase = Phase::Published(launch, table);
     }
 
     /// Makes the readiness URL of a running process fail until the next table.
     pub async fn withdraw(&mut self, reason: Unready) {
         if let Phase::Published(launch, table) = &self.phase {
-            self.publish(launch.clone(), Table::clone(table), Some(reason)).await;
+            self.publish(launch.clone(), Table::clone(table), Some(reason))
+                .await;
         }
     }
 
@@ -96,7 +109,11 @@ impl Process {
         if !matches!(self.phase, Phase::Stopped | Phase::Closed) {
             let stopped = self.supervisor.stop(self.control.clone()).await;
             let stopped = stopped.inspect_err(|error| tracing::warn!(%error, "failed to stop the gateway"));
-            self.phase = if stopped.is_ok() { Phase::Stopped } else { Phase::Unknown };
+            self.phase = if stopped.is_ok() {
+                Phase::Stopped
+            } else {
+                Phase::Unknown
+            };
             self.failure.send_replace(None);
         }
     }

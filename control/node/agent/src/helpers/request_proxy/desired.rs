@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_core::assignment::{AssignmentSet, ServiceView};
-use mesh_core::id::{NetworkId, ServiceId};
-use mesh_core::object::EndpointId;
 use mesh_dataplane::ProxyAliases;
 use mesh_dataplane::desired::Vni;
+use mesh_model::assignment::{AssignmentSet, ServiceView};
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::object::EndpointId;
 use mesh_proxy::request_proxy::protocol::{Endpoint, Frontend, Table};
 
 use crate::helpers::upstream::upstream;
@@ -53,12 +53,22 @@ impl FrontendRenderer {
             self.frontends.remove(&key);
         }
         for (id, view) in changed.iter().filter_map(|id| set.services.get_key_value(id)) {
-            for (network, vip) in view.vips.iter().filter(|(network, _)| is_proxied(set, view, **network)) {
-                let (IpAddr::V4(vip), vni) = (*vip, set.networks[network].vni.0) else { continue };
+            for (network, vip) in view
+                .vips
+                .iter()
+                .filter(|(network, _)| is_proxied(set, view, **network))
+            {
+                let (IpAddr::V4(vip), vni) = (*vip, set.networks[network].vni.0) else {
+                    continue;
+                };
                 let upstream = upstream(set, facts, *id, view, *network, endpoints.get(id));
                 for &port in view.requests.ports.keys() {
-                    let frontend =
-                        Frontend { service: view.name.clone(), vni, port, upstream: upstream.clone() };
+                    let frontend = Frontend {
+                        service: view.name.clone(),
+                        vni,
+                        port,
+                        upstream: upstream.clone(),
+                    };
                     self.frontends.insert((vni, vip, port), frontend);
                     self.keys.entry(*id).or_default().push((vni, vip, port));
                 }
@@ -85,19 +95,35 @@ impl AliasedTable {
         });
         let mut changed: BTreeSet<_> = edited.collect();
         if old != new {
-            changed.extend(old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)));
+            changed.extend(
+                old.keys()
+                    .chain(new.keys())
+                    .filter(|key| old.get(key) != new.get(key)),
+            );
         }
         for alias in changed.iter().filter_map(|key| old.get(key)) {
             self.table.frontends.remove(alias);
         }
         self.table.frontends.extend(
-            changed.iter().filter_map(|key| Some((*new.get(key)?, view.frontends.get(key)?.clone()))),
+            changed
+                .iter()
+                .filter_map(|key| Some((*new.get(key)?, view.frontends.get(key)?.clone()))),
         );
         let callers = aliases.callers.iter().filter_map(|(id, alias)| {
             let endpoint = view.state.endpoints.get(id)?;
-            let IpAddr::V4(address) = endpoint.address else { return None };
+            let IpAddr::V4(address) = endpoint.address else {
+                return None;
+            };
             let (task, service) = (endpoint.task.clone(), endpoint.service.clone());
-            Some((alias.inbound, Endpoint { task, service, address, outbound: alias.outbound }))
+            Some((
+                alias.inbound,
+                Endpoint {
+                    task,
+                    service,
+                    address,
+                    outbound: alias.outbound,
+                },
+            ))
         });
         self.table.callers = callers.collect();
         (self.aliases, self.frontends) = (aliases, view.frontends.clone());

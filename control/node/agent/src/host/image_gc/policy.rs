@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh_core::id::NodeId;
+use mesh_model::id::NodeId;
 
 /// The settings of image garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub struct Facts {
     pub idle: Duration,
     /// Usage of the file system that holds the images, in percent.
     pub disk_percent: u8,
+    /// Whether `stack deploy --build` has built the image. Only a revision of its stack can need it.
+    pub is_build: bool,
     pub copies: Option<Vec<OtherCopy>>,
     pub in_registry: Option<bool>,
     /// Whether a service needs the image now, including for a rollback.
@@ -60,13 +62,25 @@ pub enum Decision {
 ///
 /// Nodes remove images concurrently, so two nodes must not rely on each other's copy as a backup. A node therefore does
 /// not count a copy on a node with a higher ID if that node may remove it. This ensures that one copy always remains.
+/// A build is exempt: once the leader has released it with its last revision, every node removes it.
 pub fn decide(policy: &GcPolicy, node: NodeId, facts: &Facts) -> Decision {
     let is_old = policy.max_age.is_some_and(|max_age| facts.idle >= max_age);
-    let is_disk_full = policy.disk_threshold.is_some_and(|threshold| facts.disk_percent >= threshold);
+    let is_disk_full = policy
+        .disk_threshold
+        .is_some_and(|threshold| facts.disk_percent >= threshold);
+    if facts.is_build && (policy.max_age.is_some() || policy.disk_threshold.is_some()) {
+        return match facts.is_needed {
+            None => Decision::QueryLeader,
+            Some(true) => Decision::Keep,
+            Some(false) => Decision::Remove,
+        };
+    }
     if !is_old && !is_disk_full {
         return Decision::Keep;
     }
-    let Some(copies) = &facts.copies else { return Decision::FindCopies };
+    let Some(copies) = &facts.copies else {
+        return Decision::FindCopies;
+    };
     let has_lasting_copy = copies.iter().any(|copy| !copy.is_collectable || copy.node < node);
     // Query the leader last, to minimize the time in which a service could start to need the image before it is
     // removed.
@@ -90,23 +104,42 @@ mod tests {
     use super::*;
 
     const DAY: Duration = Duration::from_hours(24);
-    const POLICY: GcPolicy = GcPolicy { max_age: Some(DAY), disk_threshold: Some(85), interval: DAY };
+    const POLICY: GcPolicy = GcPolicy {
+        max_age: Some(DAY),
+        disk_threshold: Some(85),
+        interval: DAY,
+    };
     const NODE: NodeId = NodeId::from_bits(2);
 
     fn removable() -> Facts {
         let (copies, in_registry) = (Some(Vec::new()), Some(true));
-        Facts { idle: DAY, disk_percent: 0, copies, in_registry, is_needed: Some(false) }
+        Facts {
+            idle: DAY,
+            disk_percent: 0,
+            is_build: false,
+            copies,
+            in_registry,
+            is_needed: Some(false),
+        }
     }
 
     #[test]
     fn image_is_removed_if_idle_too_long_or_disk_usage_is_high() {
-        let disabled = GcPolicy { max_age: None, disk_threshold: None, ..POLICY };
+        let disabled = GcPolicy {
+            max_age: None,
+            disk_threshold: None,
+            ..POLICY
+        };
         for (idle, disk_percent, expected) in [
             (DAY / 2, 84, Decision::Keep),
             (DAY, 84, Decision::Remove),
             (Duration::ZERO, 85, Decision::Remove),
         ] {
-            let facts = Facts { idle, disk_percent, ..removable() };
+            let facts = Facts {
+                idle,
+                disk_percent,
+                ..removable()
+            };
             assert_eq!(decide(&POLICY, NODE, &facts), expected, "{facts:?}");
             assert_eq!(decide(&disabled, NODE, &facts), Decision::Keep, "{facts:?}");
         }
@@ -114,20 +147,72 @@ mod tests {
 
     #[test]
     fn full_disk_does_not_cause_removal_of_needed_or_irreplaceable_images() {
-        let full = Facts { disk_percent: 100, ..removable() };
-        assert_eq!(decide(&POLICY, NODE, &Facts { is_needed: Some(true), ..full.clone() }), Decision::Keep);
+        let full = Facts {
+            disk_percent: 100,
+            ..removable()
+        };
         assert_eq!(
-            decide(&POLICY, NODE, &Facts { in_registry: Some(false), ..full }),
+            decide(
+                &POLICY,
+                NODE,
+                &Facts {
+                    is_needed: Some(true),
+                    ..full.clone()
+                }
+            ),
+            Decision::Keep
+        );
+        assert_eq!(
+            decide(
+                &POLICY,
+                NODE,
+                &Facts {
+                    in_registry: Some(false),
+                    ..full
+                }
+            ),
             Decision::KeepLastCopy
+        );
+    }
+
+    #[test]
+    fn last_copy_of_build_goes_with_its_last_revision() {
+        let build = |is_needed| Facts {
+            is_build: true,
+            is_needed,
+            ..Facts::default()
+        };
+        let decisions = [None, Some(true), Some(false)].map(|it| decide(&POLICY, NODE, &build(it)));
+        assert_eq!(
+            decisions,
+            [Decision::QueryLeader, Decision::Keep, Decision::Remove]
         );
     }
 
     #[test]
     fn gc_queries_peers_registry_and_leader_before_removal() {
         let next = |facts| decide(&POLICY, NODE, &facts);
-        assert_eq!(next(Facts { copies: None, ..removable() }), Decision::FindCopies);
-        assert_eq!(next(Facts { in_registry: None, ..removable() }), Decision::QueryRegistry);
-        assert_eq!(next(Facts { is_needed: None, ..removable() }), Decision::QueryLeader);
+        assert_eq!(
+            next(Facts {
+                copies: None,
+                ..removable()
+            }),
+            Decision::FindCopies
+        );
+        assert_eq!(
+            next(Facts {
+                in_registry: None,
+                ..removable()
+            }),
+            Decision::QueryRegistry
+        );
+        assert_eq!(
+            next(Facts {
+                is_needed: None,
+                ..removable()
+            }),
+            Decision::QueryLeader
+        );
     }
 
     /// Simulates four nodes that decide at the same time whether to remove their copy of an image. Each copy is either
@@ -141,7 +226,11 @@ mod tests {
             });
             let remains = |own: &&OtherCopy| {
                 let copies = Some(all.into_iter().filter(|copy| copy != *own).collect());
-                let facts = Facts { copies, in_registry: Some(false), ..removable() };
+                let facts = Facts {
+                    copies,
+                    in_registry: Some(false),
+                    ..removable()
+                };
                 !own.is_collectable || decide(&POLICY, own.node, &facts) != Decision::Remove
             };
             let originals = all.iter().filter(|copy| !copy.is_collectable).count();

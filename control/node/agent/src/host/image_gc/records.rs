@@ -37,7 +37,9 @@ impl FetchedImages {
     /// Creates a handle for the records stored under `cluster_dir`. That directory is deleted when the node leaves the
     /// cluster.
     pub fn new(cluster_dir: &Path) -> Self {
-        Self { dir: cluster_dir.join("fetched-images") }
+        Self {
+            dir: cluster_dir.join("fetched-images"),
+        }
     }
 
     /// Runs the blocking operation `work`, passing it the path of the record file for image `id`.
@@ -53,9 +55,13 @@ impl FetchedImages {
     /// Records that `image` has been fetched as `reference`.
     pub(crate) async fn add(&self, image: &Summary, reference: &str, is_spare: bool) -> io::Result<()> {
         let tag = normalize(reference.split('@').next().unwrap_or(reference)).ok();
-        let tag = tag.filter(|tag| image.references.contains(tag)).unwrap_or_default();
-        let (dir, text) =
-            (self.dir.clone(), format!("{reference}\n{tag}{}", if is_spare { SPARE } else { "" }));
+        let tag = tag
+            .filter(|tag| image.references.contains(tag))
+            .unwrap_or_default();
+        let (dir, text) = (
+            self.dir.clone(),
+            format!("{reference}\n{tag}{}", if is_spare { SPARE } else { "" }),
+        );
         let write = move |path: &Path| match fs::create_dir(dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => write_private(path, text.as_bytes()),
@@ -72,8 +78,16 @@ impl FetchedImages {
         let (reference, rest) = text.split_once('\n')?;
         let (own_tag, is_spare) = rest.strip_suffix(SPARE).map_or((rest, false), |tag| (tag, true));
         let idle = last_needed.elapsed().unwrap_or_default();
-        let record = FetchRecord { reference: reference.to_owned(), idle, is_spare };
-        image.references.iter().all(|tag| tag == own_tag).then_some(record)
+        let record = FetchRecord {
+            reference: reference.to_owned(),
+            idle,
+            is_spare,
+        };
+        image
+            .references
+            .iter()
+            .all(|tag| tag == own_tag)
+            .then_some(record)
     }
 
     /// Returns the IDs of all images that the agent has recorded as fetched.
@@ -91,7 +105,8 @@ impl FetchedImages {
 
     /// Records that a service needs image `id` now, which resets the idle time used for garbage collection.
     pub(super) async fn mark_needed(&self, id: Digest) -> io::Result<()> {
-        self.with_file(id, |path| File::open(path)?.set_modified(SystemTime::now())).await
+        self.with_file(id, |path| File::open(path)?.set_modified(SystemTime::now()))
+            .await
     }
 
     pub(super) async fn remove(&self, id: Digest) -> io::Result<()> {
@@ -125,10 +140,16 @@ mod tests {
         let is_collectable = async |tags| fetched.get(&image(tags)).await.is_some();
         assert!(!is_collectable(&[]).await);
 
-        fetched.add(&image(&[]), &format!("app:1@{}", Digest::of(b"")), false).await.unwrap();
+        fetched
+            .add(&image(&[]), &format!("app:1@{}", Digest::of(b"")), false)
+            .await
+            .unwrap();
         assert!(is_collectable(&[]).await && !is_collectable(&["app:1"]).await);
 
-        fetched.add(&image(&["app:1"]), "docker.io/library/app:1", true).await.unwrap();
+        fetched
+            .add(&image(&["app:1"]), "docker.io/library/app:1", true)
+            .await
+            .unwrap();
         assert!(is_collectable(&["app:1"]).await && !is_collectable(&["app:1", "mine:1"]).await);
     }
 
@@ -137,7 +158,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (fetched, image) = (FetchedImages::new(dir.path()), image(&[]));
         fetched.add(&image, "app:1", false).await.unwrap();
-        File::open(fetched.dir.join(image.id.hex())).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        File::open(fetched.dir.join(image.id.hex()))
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH)
+            .unwrap();
         let is_old = async || fetched.get(&image).await.unwrap().idle > Duration::from_hours(24);
         assert!(is_old().await);
         fetched.mark_needed(image.id).await.unwrap();

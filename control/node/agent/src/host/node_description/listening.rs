@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
 
-use mesh_core::port::{Port, Protocol};
+use mesh_model::port::{Port, Protocol};
 use mesh_rpc::MANAGEMENT_PORT;
 use mesh_runtime::sockets::{self, Listener};
+use parking_lot::Mutex;
 
 use super::read;
 
@@ -49,8 +49,11 @@ struct Scan {
 pub fn now() -> Vec<(Port, Protocol)> {
     // Cache the result until the listeners change. A scan lists this process's sockets, which is slow on a node with
     // many tasks.
-    static LAST: Mutex<Scan> = Mutex::new(Scan { listeners: Vec::new(), ports: Vec::new() });
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    static LAST: Mutex<Scan> = Mutex::new(Scan {
+        listeners: Vec::new(),
+        ports: Vec::new(),
+    });
+    let mut last = LAST.lock();
     if sockets::listeners() != last.listeners {
         *last = scan();
     }
@@ -68,19 +71,30 @@ fn scan() -> Scan {
         ephemeral_ports: range(&read("/proc/sys/net/ipv4/ip_local_port_range"))
             .unwrap_or(DEFAULT_EPHEMERAL_PORTS),
     };
-    Scan { ports: listener_filter.keep(listeners.iter().copied()), listeners }
+    Scan {
+        ports: listener_filter.keep(listeners.iter().copied()),
+        listeners,
+    }
 }
 
 impl ListenerFilter {
     fn keep(&self, listeners: impl IntoIterator<Item = Listener>) -> Vec<(Port, Protocol)> {
         let reported = listeners.into_iter().filter(|listener| !self.ignores(listener));
-        let found: BTreeSet<_> =
-            reported.filter_map(|listener| Some((Port::new(listener.port)?, listener.protocol))).collect();
+        let found: BTreeSet<_> = reported
+            .filter_map(|listener| Some((Port::new(listener.port)?, listener.protocol)))
+            .collect();
         found.into_iter().collect()
     }
 
     fn ignores(&self, listener: &Listener) -> bool {
-        let Listener { protocol, address, port, uid, inode, .. } = *listener;
+        let Listener {
+            protocol,
+            address,
+            port,
+            uid,
+            inode,
+            ..
+        } = *listener;
         // Ignore unprivileged ports that regular users have bound. Otherwise a user on one node could prevent a port
         // from being published in the whole cluster.
         let is_ordinary = ORDINARY_USERS.contains(&uid) || uid >= FIRST_SUBORDINATE_USER;
@@ -106,8 +120,10 @@ mod tests {
     use super::*;
 
     fn kept(protocol: Protocol, listeners: &[(&str, u16, u64)]) -> Vec<u16> {
-        let listener_filter =
-            ListenerFilter { own: BTreeSet::from([5]), ephemeral_ports: DEFAULT_EPHEMERAL_PORTS };
+        let listener_filter = ListenerFilter {
+            own: BTreeSet::from([5]),
+            ephemeral_ports: DEFAULT_EPHEMERAL_PORTS,
+        };
         let listener = |(address, port, inode): &(&str, u16, u64)| Listener {
             protocol,
             address: address.parse().unwrap(),
@@ -116,7 +132,11 @@ mod tests {
             inode: *inode,
             is_full: false,
         };
-        listener_filter.keep(listeners.iter().map(listener)).into_iter().map(|(port, _)| port.get()).collect()
+        listener_filter
+            .keep(listeners.iter().map(listener))
+            .into_iter()
+            .map(|(port, _)| port.get())
+            .collect()
     }
 
     #[test]
@@ -135,8 +155,10 @@ mod tests {
 
     #[test]
     fn unprivileged_port_is_not_reported_when_bound_by_regular_user() {
-        let listener_filter =
-            ListenerFilter { own: BTreeSet::new(), ephemeral_ports: DEFAULT_EPHEMERAL_PORTS };
+        let listener_filter = ListenerFilter {
+            own: BTreeSet::new(),
+            ephemeral_ports: DEFAULT_EPHEMERAL_PORTS,
+        };
         let address = "0.0.0.0".parse().unwrap();
         let reported = |port, uid| {
             !listener_filter.ignores(&Listener {
@@ -161,7 +183,10 @@ mod tests {
 
     #[test]
     fn ephemeral_udp_ports_are_not_reported_as_listening() {
-        assert_eq!(kept(Protocol::Udp, &[("0.0.0.0", 53, 1), ("0.0.0.0", 45_000, 2)]), [53]);
+        assert_eq!(
+            kept(Protocol::Udp, &[("0.0.0.0", 53, 1), ("0.0.0.0", 45_000, 2)]),
+            [53]
+        );
     }
 
     #[test]
@@ -185,8 +210,9 @@ mod tests {
         }
         let ours = opening.join().unwrap();
         let ports = ours.iter().map(|socket| socket.local_addr().unwrap().port());
-        let wrong: Vec<_> =
-            ports.filter(|port| reported.iter().any(|(found, _)| found.get() == *port)).collect();
+        let wrong: Vec<_> = ports
+            .filter(|port| reported.iter().any(|(found, _)| found.get() == *port))
+            .collect();
         assert_eq!(wrong, [0; 0]);
     }
 

@@ -42,11 +42,19 @@ impl Disk {
     pub fn of(path: &Path) -> nix::Result<Self> {
         let disk = statvfs(path)?;
         let capacity = |total: u64, unused, free: u64, unit: u64| Capacity {
-            size: total.saturating_sub(unused).saturating_add(free).saturating_mul(unit),
+            size: total
+                .saturating_sub(unused)
+                .saturating_add(free)
+                .saturating_mul(unit),
             free: free.saturating_mul(unit),
         };
         Ok(Self([
-            capacity(disk.blocks(), disk.blocks_free(), disk.blocks_available(), disk.fragment_size()),
+            capacity(
+                disk.blocks(),
+                disk.blocks_free(),
+                disk.blocks_available(),
+                disk.fragment_size(),
+            ),
             capacity(disk.files(), disk.files_free(), disk.files_available(), 1),
         ]))
     }
@@ -64,7 +72,10 @@ impl Disk {
 
     /// Returns whether the free bytes or inodes have shrunk by more than a tenth since `earlier`.
     pub fn has_shrunk(self, earlier: Self) -> bool {
-        self.0.iter().zip(earlier.0).any(|(now, then)| now.free < then.free - then.free / 10)
+        self.0
+            .iter()
+            .zip(earlier.0)
+            .any(|(now, then)| now.free < then.free - then.free / 10)
     }
 
     /// Returns whether `layer` is the cause of the shortage. It is if it holds most of the disk, or if it has grown
@@ -88,7 +99,10 @@ impl Disk {
 
     /// Returns the owner of the largest tree, unless that tree is negligible.
     pub fn largest<T>(self, trees: Vec<(T, Footprint)>) -> Option<T> {
-        Some(self.largest_if(trees, |capacity, held| capacity.share(held) >= NOTICEABLE)?.0)
+        Some(
+            self.largest_if(trees, |capacity, held| capacity.share(held) >= NOTICEABLE)?
+                .0,
+        )
     }
 
     /// Returns the tree with the largest share of a capacity that is short, among the amounts that pass `test`.
@@ -102,7 +116,10 @@ impl Disk {
             let counted = amounts.filter(|(capacity, held)| capacity.is_short() && test(*capacity, *held));
             counted.map(|(capacity, held)| capacity.share(held)).max()
         };
-        trees.into_iter().filter(|(_, tree)| share(*tree).is_some()).max_by_key(|(_, tree)| share(*tree))
+        trees
+            .into_iter()
+            .filter(|(_, tree)| share(*tree).is_some())
+            .max_by_key(|(_, tree)| share(*tree))
     }
 }
 
@@ -112,17 +129,39 @@ mod tests {
 
     /// Returns the index of the evicted layer. Each pair gives bytes and inodes, of which the disk has 1,000 each.
     fn evicted(free: [u64; 2], layers: &[[u64; 2]]) -> Option<usize> {
-        let layers = layers.iter().map(|&[bytes, inodes]| Footprint { bytes, inodes }).enumerate().collect();
-        Disk(free.map(|free| Capacity { size: 1000, free })).over_share(layers).map(|(index, _)| index)
+        let layers = layers
+            .iter()
+            .map(|&[bytes, inodes]| Footprint { bytes, inodes })
+            .enumerate()
+            .collect();
+        Disk(free.map(|free| Capacity { size: 1000, free }))
+            .over_share(layers)
+            .map(|(index, _)| index)
     }
 
     #[test]
     fn only_layer_over_its_share_of_nearly_full_disk_is_evicted() {
-        assert_eq!(evicted([100, 900], &[[890, 1]]), None, "one task can use most of an idle disk");
+        assert_eq!(
+            evicted([100, 900], &[[890, 1]]),
+            None,
+            "one task can use most of an idle disk"
+        );
         assert_eq!(evicted([50, 900], &[[200, 1], [700, 1], [1, 90]]), Some(1));
-        assert_eq!(evicted([900, 50], &[[90, 1], [1, 700]]), Some(1), "inodes count too");
-        assert_eq!(evicted([90, 400], &[[200, 590]]), None, "the layer is within its share of the bytes");
-        assert_eq!(evicted([0, 0], &[[100, 100], [5, 5]]), None, "something else has filled the disk");
+        assert_eq!(
+            evicted([900, 50], &[[90, 1], [1, 700]]),
+            Some(1),
+            "inodes count too"
+        );
+        assert_eq!(
+            evicted([90, 400], &[[200, 590]]),
+            None,
+            "the layer is within its share of the bytes"
+        );
+        assert_eq!(
+            evicted([0, 0], &[[100, 100], [5, 5]]),
+            None,
+            "something else has filled the disk"
+        );
     }
 
     #[test]
@@ -130,7 +169,10 @@ mod tests {
         let disk = |free| Disk([Capacity { size: 1000, free }, Capacity { size: 0, free: 0 }]);
         let layer = |bytes| Footprint { bytes, inodes: 1 };
         let is_blamed = |before, now| disk(10).is_filled_by(layer(now), disk(90), layer(before));
-        assert_eq!([is_blamed(200, 205), is_blamed(200, 275), is_blamed(600, 600)], [false, true, true]);
+        assert_eq!(
+            [is_blamed(200, 205), is_blamed(200, 275), is_blamed(600, 600)],
+            [false, true, true]
+        );
         assert!(
             !disk(0).is_filled_by(layer(202), disk(2), layer(200)),
             "taking the last bytes is not the cause"
@@ -139,6 +181,15 @@ mod tests {
 
     #[test]
     fn file_system_without_inode_counts_is_not_full() {
-        assert!(!Disk([Capacity { size: 1000, free: 500 }, Capacity { size: 0, free: 0 }]).is_nearly_full());
+        assert!(
+            !Disk([
+                Capacity {
+                    size: 1000,
+                    free: 500
+                },
+                Capacity { size: 0, free: 0 }
+            ])
+            .is_nearly_full()
+        );
     }
 }

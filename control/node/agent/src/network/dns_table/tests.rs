@@ -1,9 +1,8 @@
 //! Tests of the DNS table that the agent builds from the state that the managers send. The fixtures are in `samples`.
 
-use mesh_core::id::TaskId;
-use mesh_core::object::EndpointId;
-
 use mesh_dns::table::service_digest;
+use mesh_model::id::TaskId;
+use mesh_model::object::EndpointId;
 
 use super::*;
 use crate::samples::{self, BACK, DB, FRONT, WEB, address, net};
@@ -13,7 +12,7 @@ fn front(set: &AssignmentSet) -> Zone {
 }
 
 fn is(kind: NameKind, addresses: &[IpAddr]) -> NameTarget {
-    NameTarget { kind, addresses: addresses.to_vec() }
+    NameTarget::new(kind, addresses.to_vec())
 }
 
 fn service(set: &mut AssignmentSet, id: u128) -> &mut ServiceView {
@@ -41,12 +40,25 @@ fn zone_contains_lowercase_names_of_services_aliases_and_tasks() {
     assert_eq!((table.version, zone.network.as_str()), (7, "front"));
     assert_eq!(zone.names["web"], is(Service, &[address(1, 250)]));
     assert_eq!(zone.names["www"], is(Alias, &[address(1, 250)]));
-    assert_eq!(zone.names["tasks.web"], is(Service, &[address(1, 2), address(1, 3)]));
-    assert_eq!(zone.names["tasks.www"], is(Alias, &[address(1, 2), address(1, 3)]));
+    assert_eq!(
+        zone.names["tasks.web"],
+        is(Service, &[address(1, 2), address(1, 3)])
+    );
+    assert_eq!(
+        zone.names["tasks.www"],
+        is(Alias, &[address(1, 2), address(1, 3)])
+    );
     assert_eq!(zone.names["web.3.t3"], is(Task, &[address(1, 3)]));
     assert_eq!(zone.pointers[&address(1, 250)], "web.front");
     assert_eq!(zone.pointers[&address(1, 3)], "web.3.t3.front");
-    assert_eq!(zone.ports[&address(1, 250)], [ServicePort { published: 8080, target: 80, udp: false }]);
+    assert_eq!(
+        zone.ports[&address(1, 250)],
+        [ServicePort {
+            published: 8080,
+            target: 80,
+            udp: false
+        }]
+    );
     assert_eq!(zone.ports[&address(1, 3)], zone.ports[&address(1, 250)]);
     assert_eq!(table.zones[&4098].names["tasks.db"], is(Service, &[]));
     assert_eq!(table.upstreams, samples::node().resolver.servers);
@@ -61,7 +73,10 @@ fn task_hostname_is_ignored_if_dns_name_is_already_taken() {
         samples::change_endpoints(&mut without, |view| view.hostname = None);
         assert_eq!(front(&set).names, front(&without).names, "{taken}");
     }
-    assert_eq!(front(&with_neighbour("Cache")).names["cache"], is(NameKind::Hostname, &[address(1, 66)]));
+    assert_eq!(
+        front(&with_neighbour("Cache")).names["cache"],
+        is(NameKind::Hostname, &[address(1, 66)])
+    );
 }
 
 #[test]
@@ -71,7 +86,10 @@ fn services_can_share_an_alias_but_not_shadow_service_names() {
     service(&mut set, DB).aliases.insert(net(FRONT), aliases);
     let names = front(&set).names;
     assert_eq!(names["web"], is(NameKind::Service, &[address(1, 250)]));
-    assert_eq!(names["www"], is(NameKind::Alias, &[address(1, 250), address(1, 251)]));
+    assert_eq!(
+        names["www"],
+        is(NameKind::Alias, &[address(1, 250), address(1, 251)])
+    );
     let all = [address(1, 2), address(1, 3), address(1, 66)];
     assert_eq!(names["tasks.www"], is(NameKind::Alias, &all));
     assert_eq!(names["tasks.web"], is(NameKind::Service, &all[..2]));
@@ -83,7 +101,12 @@ fn standalone_container_cannot_shadow_other_names() {
     set.endpoints.get_mut(&EndpointId(102)).unwrap().hostname = Some("cache".to_owned());
     let container = service(&mut set, DB);
     (container.name, container.created) = (format!("run-{}", ServiceId::from_bits(DB)), 0);
-    container.aliases.insert(net(FRONT), ["WWW", "cache", "example.com", "mine"].map(str::to_owned).to_vec());
+    container.aliases.insert(
+        net(FRONT),
+        ["WWW", "cache", "example.com", "mine"]
+            .map(str::to_owned)
+            .to_vec(),
+    );
     let names = front(&set).names;
     assert_eq!(names["www"], is(NameKind::Alias, &[address(1, 250)]));
     assert_eq!(names["tasks.www"].addresses, [address(1, 2), address(1, 3)]);
@@ -98,7 +121,10 @@ fn shared_hostname_resolves_to_healthy_tasks_of_oldest_service() {
     for id in [102, 103] {
         set.endpoints.get_mut(&EndpointId(id)).unwrap().hostname = Some("Cache".to_owned());
     }
-    assert_eq!(front(&set).names["cache"].addresses, [address(1, 2), address(1, 3)]);
+    assert_eq!(
+        front(&set).names["cache"].addresses,
+        [address(1, 2), address(1, 3)]
+    );
     for id in [102, 103] {
         set.endpoints.get_mut(&EndpointId(id)).unwrap().active = false;
     }
@@ -167,7 +193,10 @@ fn every_network_of_a_task_has_a_dns_zone_except_ingress_network() {
     local.endpoints[0].network = net(BACK);
     local.dns.options = vec!["ndots:2".to_owned()];
     let client = dns_table(&samples::set(), &inner, 1).clients[&samples::local().dns_client].clone();
-    assert_eq!((client.zones.as_slice(), client.internal, client.searches_first), (&[4098][..], true, true));
+    assert_eq!(
+        (client.zones.as_slice(), client.internal, client.searches_first),
+        (&[4098][..], true, true)
+    );
 }
 
 #[test]
@@ -187,12 +216,23 @@ fn published_service_is_resolved_to_node_address_for_host_processes() {
         "searching `ingress` would cause a query loop"
     );
     let mut set = samples::set();
-    let web = BTreeMap::from([("web".to_owned(), is(NameKind::Service, &[samples::node().data_path_addr]))]);
+    let web = BTreeMap::from([(
+        "web".to_owned(),
+        is(NameKind::Service, &[samples::node().data_path_addr]),
+    )]);
     assert_eq!(found(&set), web);
     service(&mut set, WEB).published[0].mode = PublishMode::Host;
     assert_eq!(found(&set), web, "the service has a task on this node");
-    set.endpoints = set.endpoints.into_iter().filter(|(_, view)| view.node != samples::node().id).collect();
-    assert_eq!(found(&set), BTreeMap::new(), "without a local task, another service may use the port");
+    set.endpoints = set
+        .endpoints
+        .into_iter()
+        .filter(|(_, view)| view.node != samples::node().id)
+        .collect();
+    assert_eq!(
+        found(&set),
+        BTreeMap::new(),
+        "without a local task, another service may use the port"
+    );
 }
 
 #[test]
@@ -201,11 +241,20 @@ fn network_named_like_external_domain_does_not_shadow_that_domain() {
     let mut facts = samples::facts();
     facts.node.resolver.search = vec!["eu.corp.".to_owned()];
     facts.tasks.get_mut(&TaskId::from_bits(2)).unwrap().dns.search = vec!["lan".to_owned()];
-    for (name, exclusive) in
-        [("Front", true), ("App", false), ("internal", false), ("corp", false), ("eu", false), ("lan", true)]
-    {
+    for (name, exclusive) in [
+        ("Front", true),
+        ("App", false),
+        ("internal", false),
+        ("corp", false),
+        ("eu", false),
+        ("lan", true),
+    ] {
         set.networks.get_mut(&net(FRONT)).unwrap().name = name.to_owned();
-        assert_eq!(dns_table(&set, &facts, 1).zones[&4097].exclusive, exclusive, "{name}");
+        assert_eq!(
+            dns_table(&set, &facts, 1).zones[&4097].exclusive,
+            exclusive,
+            "{name}"
+        );
     }
 }
 
@@ -214,14 +263,23 @@ fn dns_table_contains_networks_that_have_no_local_tasks() {
     let mut set = samples::set();
     let subnet = "10.9.0.0/24".parse().unwrap();
     let names = std::sync::Arc::make_mut(&mut set.names);
-    names.services.insert(ServiceId::from_bits(99), name::digest("Far"));
-    let network = mesh_core::assignment::NetworkName {
+    names
+        .services
+        .insert(ServiceId::from_bits(99), name::digest("Far"));
+    let network = mesh_model::assignment::NetworkName {
         name: "Away".to_owned(),
-        vni: mesh_core::object::Vni(5000),
+        vni: mesh_model::object::Vni(5000),
         subnet,
     };
     names.networks.insert(NetworkId::from_bits(99), network);
     let table = dns_table(&set, &samples::facts(), 1);
     assert!(table.services.contains(&service_digest("far")) && table.subnets.contains(&subnet));
-    assert_eq!(table.zones[&5000], Zone { network: "away".to_owned(), exclusive: true, ..Zone::default() });
+    assert_eq!(
+        table.zones[&5000],
+        Zone {
+            network: "away".to_owned(),
+            exclusive: true,
+            ..Zone::default()
+        }
+    );
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mesh_core::id::TaskId;
-use mesh_core::object::AllocatedPort;
 use mesh_dataplane::desired::PublishedPort;
+use mesh_model::id::TaskId;
+use mesh_model::object::AllocatedPort;
 
 use super::*;
 use crate::network::renderer::tests::Incremental;
@@ -21,7 +21,11 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        Self { set: samples::set(), facts: samples::facts(), renderer: Incremental::default() }
+        Self {
+            set: samples::set(),
+            facts: samples::facts(),
+            renderer: Incremental::default(),
+        }
     }
 
     fn port(&mut self) -> PublishedPort {
@@ -31,7 +35,13 @@ impl Node {
 
     /// Gives all tasks a state at `second`, and returns the second at which the hold ends.
     fn deadline(&mut self, second: u64, expectation: Expectation, active: bool) -> Option<u64> {
-        change_endpoints(&mut self.set, |view| *view = EndpointView { expectation, active, ..view.clone() });
+        change_endpoints(&mut self.set, |view| {
+            *view = EndpointView {
+                expectation,
+                active,
+                ..view.clone()
+            }
+        });
         self.renderer.now = second * SECOND;
         self.port().hold_until.map(|until| until / SECOND)
     }
@@ -54,7 +64,12 @@ fn deadline_is_renewed_only_after_a_task_was_ready() {
 #[test]
 fn local_crash_is_held_before_leader_knows() {
     let mut node = Node::new();
-    node.set.endpoints = node.set.endpoints.into_iter().filter(|(_, view)| view.task == LOCAL).collect();
+    node.set.endpoints = node
+        .set
+        .endpoints
+        .into_iter()
+        .filter(|(_, view)| view.task == LOCAL)
+        .collect();
     assert_eq!(node.deadline(0, Expectation::Replaceable, true), None);
     node.facts.tasks.clear();
     assert_eq!(node.port().hold_until, Some(30 * SECOND));
@@ -64,16 +79,30 @@ fn local_crash_is_held_before_leader_knows() {
 fn starting_task_serves_only_its_host_port_while_another_is_ready() {
     let mut node = Node::new();
     change_endpoints(&mut node.set, |view| {
-        view.expectation = if view.task == LOCAL { Expectation::Awaited } else { Expectation::Replaceable };
+        view.expectation = if view.task == LOCAL {
+            Expectation::Awaited
+        } else {
+            Expectation::Replaceable
+        };
     });
     let port = node.port();
     assert_eq!((port.backends, port.hold_until), ([3].into(), None));
 
     let view = &mut node.set.services[&ServiceId::from_bits(WEB)].published[0];
     view.mode = PublishMode::Host;
-    let PublishedView { published, target, protocol, mode, .. } = *view;
-    node.set.tasks.get_mut(&LOCAL).unwrap().host_ports =
-        vec![AllocatedPort { published, target, protocol, mode }];
+    let PublishedView {
+        published,
+        target,
+        protocol,
+        mode,
+        ..
+    } = *view;
+    node.set.tasks.get_mut(&LOCAL).unwrap().host_ports = vec![AllocatedPort {
+        published,
+        target,
+        protocol,
+        mode,
+    }];
     let port = node.port();
     assert_eq!((port.backends, port.hold_until), ([2].into(), Some(30 * SECOND)));
 }

@@ -1,12 +1,12 @@
 //! Tests `NetworkRenderer`, which computes a node's desired network configuration from its assignments. Incremental
 //! updates must give the same result as a computation from scratch.
 
-use mesh_core::assignment::{EndpointView, ServiceView};
-use mesh_core::encryption::Stage;
-use mesh_core::id::TaskId;
-use mesh_core::name;
-use mesh_core::object::Expectation;
-use mesh_dataplane::Reachability;
+use mesh_dataplane::{Reachability, Withdrawal, Withdrawals};
+use mesh_model::assignment::{EndpointView, ServiceView};
+use mesh_model::encryption::Stage;
+use mesh_model::id::TaskId;
+use mesh_model::name;
+use mesh_model::object::Expectation;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -26,17 +26,33 @@ impl Incremental {
     /// Updates the network incrementally, and asserts that the result equals a computation from scratch. Returns the
     /// number of DNS names that the incremental update computed.
     pub fn check(&mut self, set: &AssignmentSet, facts: &LocalFacts) -> usize {
-        let holds = self.renderer.facts.as_ref().map(|it| it.holds.clone()).unwrap_or_default();
-        let facts = &mut LocalFacts { holds, ..facts.clone() };
+        let holds = self
+            .renderer
+            .facts
+            .as_ref()
+            .map(|it| it.holds.clone())
+            .unwrap_or_default();
+        let facts = &mut LocalFacts {
+            holds,
+            ..facts.clone()
+        };
         let (old, new) = self.renderer.render(set, facts, self.now);
         let names = new.names.zones.values().map(|zone| zone.names.len()).sum();
         match old {
             Some(old) => self.network.as_mut().unwrap().replace_part(&old, new),
             None => self.network = Some(new),
         }
-        let DesiredNetwork { gateway, frontends, .. } =
-            NetworkRenderer::default().render(set, facts, self.now).1;
-        assert_eq!(self.network, Some(DesiredNetwork { gateway, frontends, ..network(set, set, facts) }));
+        let DesiredNetwork {
+            gateway, frontends, ..
+        } = NetworkRenderer::default().render(set, facts, self.now).1;
+        assert_eq!(
+            self.network,
+            Some(DesiredNetwork {
+                gateway,
+                frontends,
+                ..network(set, set, facts)
+            })
+        );
         let reachable = |set| crate::network::reachability::reachable_down_nodes(set, facts);
         assert_eq!(reachable(&self.renderer.summary), reachable(set));
         names
@@ -46,12 +62,23 @@ impl Incremental {
 /// Adds or replaces the test service with the given `number` in `set`. The service has a VIP in the sample network
 /// `FRONT`.
 fn put_service(set: &mut AssignmentSet, number: u8, aliases: Vec<String>) {
-    let (id, name) = (ServiceId::from_bits(1_000 + u128::from(number)), format!("s{number}"));
-    Arc::make_mut(&mut set.names).services.insert(id, name::digest(&name));
-    let ports = aliases.iter().map(|_| (80, mesh_route::AppProtocol::Http)).collect();
+    let (id, name) = (
+        ServiceId::from_bits(1_000 + u128::from(number)),
+        format!("s{number}"),
+    );
+    Arc::make_mut(&mut set.names)
+        .services
+        .insert(id, name::digest(&name));
+    let ports = aliases
+        .iter()
+        .map(|_| (80, mesh_route::AppProtocol::Http))
+        .collect();
     let view = ServiceView {
         name,
-        requests: mesh_route::RequestOptions { ports, ..Default::default() },
+        requests: mesh_route::RequestOptions {
+            ports,
+            ..Default::default()
+        },
         created: 100 + u64::from(number),
         vips: [(net(FRONT), address(7, number))].into(),
         aliases: [(net(FRONT), aliases)].into(),
@@ -106,9 +133,11 @@ fn incremental_network_updates_match_computation_from_scratch() {
     for _ in 0..1_000 {
         let (service, endpoint): (u8, u8) = (random.random_range(0..5), random.random_range(0..8));
         let id = ServiceId::from_bits(1_000 + u128::from(service));
-        let name = random.random_bool(0.6).then(|| NAMES[random.random_range(0..NAMES.len())].to_owned());
+        let name = random
+            .random_bool(0.6)
+            .then(|| NAMES[random.random_range(0..NAMES.len())].to_owned());
         let kept = (net(FRONT), address(9, endpoint));
-        match random.random_range(0..17) {
+        match random.random_range(0..20) {
             0..=1 => put_service(&mut set, service, name.into_iter().collect()),
             2 => {
                 set.services.remove(&id);
@@ -129,7 +158,10 @@ fn incremental_network_updates_match_computation_from_scratch() {
             10 if random.random_bool(0.3) => facts.tasks.clear(),
             10 => {
                 facts.tasks = samples::facts().tasks;
-                facts.tasks.values_mut().for_each(|task| task.serving = random.random());
+                facts
+                    .tasks
+                    .values_mut()
+                    .for_each(|task| task.serving = random.random());
             }
             11 => {
                 let (id, view) = samples::endpoint(1, FRONT, 2, HERE);
@@ -147,9 +179,25 @@ fn incremental_network_updates_match_computation_from_scratch() {
                 let tunnel = Tunnel::Encrypted(set.peers[&NodeId::from_bits(THERE)].address);
                 facts.dead_tunnels = &facts.dead_tunnels ^ &[tunnel].into();
             }
+            16 | 17 => {
+                let withdrawal = [Withdrawal::Stopped, Withdrawal::Unready][random.random_range(0..2)];
+                let remote = set.endpoints.values().filter(|view| view.node != facts.node.id);
+                let chosen = remote.filter(|_| random.random());
+                facts.withdrawn = chosen
+                    .map(|view| ((view.service, view.task), withdrawal))
+                    .collect();
+            }
+            18 => facts.own_withdrawals = random.random_bool(0.5).then(Withdrawals::all).unwrap_or_default(),
             _ => {
-                set.services =
-                    set.services.alter(|view| view.map(|view| ServiceView { vips: [].into(), ..view }), id);
+                set.services = set.services.alter(
+                    |view| {
+                        view.map(|view| ServiceView {
+                            vips: [].into(),
+                            ..view
+                        })
+                    },
+                    id,
+                );
             }
         }
         // Skip the incremental update in some rounds, so that the next update has to handle several changes at once.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mesh_core::spec::{HealthConfig, HealthTest};
+use mesh_model::spec::{HealthConfig, HealthTest};
 
 use super::*;
 
@@ -15,27 +15,45 @@ fn report_failure(cause: TaskCause, err: &str) -> Step {
     })
 }
 
+fn eviction() -> Interruption {
+    Interruption::Eviction {
+        error: "evicted".to_owned(),
+    }
+}
+
 fn prepared() -> PreparedTask {
     PreparedTask {
         netns: PathBuf::from("/run/mesh/netns/t"),
         container_id: "c".repeat(64),
         health: None,
-        local_data: mesh_core::object::LocalData::default(),
+        local_data: mesh_model::object::LocalData::default(),
     }
 }
 
 /// Returns a prepared task that has a health check.
 fn probed() -> PreparedTask {
     let test = HealthTest::Exec(vec!["x".to_owned()]);
-    let config = HealthConfig { test, ..HealthConfig::default() };
-    PreparedTask { health: HealthCheck::resolve(&config, &HealthConfig::default()), ..prepared() }
+    let config = HealthConfig {
+        test,
+        ..HealthConfig::default()
+    };
+    PreparedTask {
+        health: HealthCheck::resolve(&config, &HealthConfig::default()),
+        ..prepared()
+    }
 }
 
 /// Returns a task whose process is running and whose health status is `health`.
 fn with_health(state: TaskState, health: Health, wanted: Wanted) -> TaskRun {
     let process = Process::Running { pid: 7 };
     let health_error = "health check failed: x".to_owned();
-    TaskRun { prepared: Some(probed()), process, health, health_error, ..live(state, wanted) }
+    TaskRun {
+        prepared: Some(probed()),
+        process,
+        health,
+        health_error,
+        ..live(state, wanted)
+    }
 }
 
 /// Docker can be slow to report an exit code. An unhealthy task must keep its health check error in the meantime,
@@ -48,7 +66,10 @@ fn unhealthy_task_keeps_its_error_while_exit_code_is_unknown() {
         run.health_error
     };
     assert_eq!(complaint_of(Health::Unhealthy), "health check failed: x");
-    assert_eq!(complaint_of(Health::Healthy), "the process has exited; its exit code is not known yet");
+    assert_eq!(
+        complaint_of(Health::Healthy),
+        "the process has exited; its exit code is not known yet"
+    );
 }
 
 #[test]
@@ -64,19 +85,33 @@ fn oom_kill_is_reported_in_task_error() {
 
 #[test]
 fn evicted_task_fails_only_after_its_process_has_exited() {
-    let evicted =
-        TaskRun { eviction: Some("evicted".to_owned()), ..live(TaskState::Running, Wanted::Running) };
+    let evicted = TaskRun {
+        ended_by: Some(eviction()),
+        ..live(TaskState::Running, Wanted::Running)
+    };
     assert_eq!(next(&evicted), Step::Wait);
-    let killed = TaskRun { process: Process::Exited { code: KILLED }, ..evicted };
-    assert_eq!(next(&killed), report(TaskState::Failed, "started", "evicted".to_owned()));
+    let killed = TaskRun {
+        process: Process::Exited { code: KILLED },
+        ..evicted
+    };
+    assert_eq!(
+        next(&killed),
+        report(TaskState::Failed, "started", "evicted".to_owned())
+    );
 }
 
 #[test]
 fn next_step_of_task_depends_on_its_health_status() {
     use TaskState::{Running, Starting};
     let run = |state, health| with_health(state, health, Wanted::Running);
-    let withdrawn = |run: TaskRun| TaskRun { endpoint_phase: EndpointPhase::Draining, ..run };
-    let with_exit = |run: TaskRun, code| TaskRun { process: Process::Exited { code }, ..run };
+    let withdrawn = |run: TaskRun| TaskRun {
+        endpoint_phase: EndpointPhase::Draining,
+        ..run
+    };
+    let with_exit = |run: TaskRun, code| TaskRun {
+        process: Process::Exited { code },
+        ..run
+    };
     let flushed = |run: TaskRun| TaskRun { flushed: true, ..run };
     let failed_report = |code: &str| {
         report_failure(
@@ -86,9 +121,21 @@ fn next_step_of_task_depends_on_its_health_status() {
     };
     let cases = [
         ("not healthy yet", run(Starting, Health::Starting), Step::Wait),
-        ("healthy", run(Starting, Health::Healthy), report_state(Running, "started")),
-        ("never healthy", run(Starting, Health::Unhealthy), Step::Place(EndpointPhase::Draining)),
-        ("never healthy, withdrawn", withdrawn(run(Starting, Health::Unhealthy)), Step::Run(Operation::Stop)),
+        (
+            "healthy",
+            run(Starting, Health::Healthy),
+            report_state(Running, "started"),
+        ),
+        (
+            "never healthy",
+            run(Starting, Health::Unhealthy),
+            Step::Place(EndpointPhase::Draining),
+        ),
+        (
+            "never healthy, withdrawn",
+            withdrawn(run(Starting, Health::Unhealthy)),
+            Step::Run(Operation::Stop),
+        ),
         (
             "never healthy, stopped",
             with_exit(withdrawn(run(Starting, Health::Unhealthy)), 0),
@@ -103,10 +150,17 @@ fn next_step_of_task_depends_on_its_health_status() {
         ),
         (
             "unhealthy: waiting for the load balancer update",
-            TaskRun { settled: false, ..withdrawn(run(Running, Health::Unhealthy)) },
+            TaskRun {
+                settled: false,
+                ..withdrawn(run(Running, Health::Unhealthy))
+            },
             Step::Wait,
         ),
-        ("unhealthy: then signalled", withdrawn(run(Running, Health::Unhealthy)), Step::Run(Operation::Stop)),
+        (
+            "unhealthy: then signalled",
+            withdrawn(run(Running, Health::Unhealthy)),
+            Step::Run(Operation::Stop),
+        ),
         (
             "unhealthy: exited",
             with_exit(withdrawn(run(Running, Health::Unhealthy)), 143),
@@ -119,7 +173,10 @@ fn next_step_of_task_depends_on_its_health_status() {
         ),
         (
             "unhealthy, and asked to stop",
-            flushed(with_exit(with_health(Running, Health::Unhealthy, Wanted::Stopped), 143)),
+            flushed(with_exit(
+                with_health(Running, Health::Unhealthy, Wanted::Stopped),
+                143,
+            )),
             report_state(TaskState::Shutdown, "shutdown"),
         ),
     ];
@@ -130,9 +187,17 @@ fn next_step_of_task_depends_on_its_health_status() {
 
 #[test]
 fn health_status_is_starting_after_task_is_recovered() {
-    let run = TaskRun::adopted(Wanted::Running, TaskState::Ready, Some((probed(), RunState::Prepared)));
+    let run = TaskRun::adopted(
+        Wanted::Running,
+        TaskState::Ready,
+        Some((probed(), RunState::Prepared)),
+    );
     assert_eq!(run.health, Health::Starting);
-    let run = TaskRun::adopted(Wanted::Running, TaskState::Ready, Some((prepared(), RunState::Prepared)));
+    let run = TaskRun::adopted(
+        Wanted::Running,
+        TaskState::Ready,
+        Some((prepared(), RunState::Prepared)),
+    );
     assert_eq!(run.health, Health::None);
 }
 
@@ -140,12 +205,39 @@ fn health_status_is_starting_after_task_is_recovered() {
 fn health_checks_run_only_for_starting_or_running_tasks() {
     use TaskState::{Failed, Ready, Running, Starting};
     let cases = [
-        ("starting", with_health(Starting, Health::Starting, Wanted::Running), true),
-        ("running", with_health(Running, Health::Failing, Wanted::Running), true),
-        ("unhealthy", with_health(Running, Health::Unhealthy, Wanted::Running), false),
-        ("stopping", with_health(Running, Health::Healthy, Wanted::Stopped), false),
-        ("finished", with_health(Failed, Health::Healthy, Wanted::Running), false),
-        ("not started", TaskRun { prepared: Some(probed()), ..run(Ready, Wanted::Running) }, false),
+        (
+            "starting",
+            with_health(Starting, Health::Starting, Wanted::Running),
+            true,
+        ),
+        (
+            "running",
+            with_health(Running, Health::Failing, Wanted::Running),
+            true,
+        ),
+        (
+            "unhealthy",
+            with_health(Running, Health::Unhealthy, Wanted::Running),
+            false,
+        ),
+        (
+            "stopping",
+            with_health(Running, Health::Healthy, Wanted::Stopped),
+            false,
+        ),
+        (
+            "finished",
+            with_health(Failed, Health::Healthy, Wanted::Running),
+            false,
+        ),
+        (
+            "not started",
+            TaskRun {
+                prepared: Some(probed()),
+                ..run(Ready, Wanted::Running)
+            },
+            false,
+        ),
         ("without a health check", live(Running, Wanted::Running), false),
     ];
     for (name, run, probes) in cases {
@@ -168,13 +260,20 @@ fn task_with_health_check_receives_traffic_only_while_healthy() {
 }
 
 fn run(state: TaskState, wanted: Wanted) -> TaskRun {
-    TaskRun { state, ..TaskRun::new(wanted) }
+    TaskRun {
+        state,
+        ..TaskRun::new(wanted)
+    }
 }
 
 /// Returns a task in the given `state`. The task has been prepared, and its network endpoints are attached. If `state`
 /// is `Running` or later, the task also has a running process.
 fn live(state: TaskState, wanted: Wanted) -> TaskRun {
-    let process = if state >= TaskState::Running { Process::Running { pid: 7 } } else { Process::None };
+    let process = if state >= TaskState::Running {
+        Process::Running { pid: 7 }
+    } else {
+        Process::None
+    };
     TaskRun {
         prepared: Some(prepared()),
         endpoint_phase: EndpointPhase::Attached,
@@ -186,11 +285,18 @@ fn live(state: TaskState, wanted: Wanted) -> TaskRun {
 /// Returns a stopping task that has been removed from the load balancers of all nodes.
 fn cleared(state: TaskState) -> TaskRun {
     let endpoint_phase = EndpointPhase::Draining;
-    TaskRun { endpoint_phase, departure: DeparturePhase::Draining, ..live(state, Wanted::Stopped) }
+    TaskRun {
+        endpoint_phase,
+        departure: DeparturePhase::Draining,
+        ..live(state, Wanted::Stopped)
+    }
 }
 
 fn failure(error: &str, origin: Origin) -> Failure {
-    Failure { error: error.to_owned(), origin }
+    Failure {
+        error: error.to_owned(),
+        origin,
+    }
 }
 
 #[test]
@@ -200,41 +306,95 @@ fn each_task_state_has_expected_next_step() {
     };
     let exited = |code| Process::Exited { code };
     let cases: Vec<(&str, TaskRun, Step)> = vec![
-        ("new", run(Assigned, Wanted::Running), report_state(Accepted, "accepted")),
-        ("accepted", run(Accepted, Wanted::Ready), report_state(Preparing, "preparing")),
-        ("unprepared", run(Preparing, Wanted::Ready), Step::Run(Operation::Prepare)),
+        (
+            "new",
+            run(Assigned, Wanted::Running),
+            report_state(Accepted, "accepted"),
+        ),
+        (
+            "accepted",
+            run(Accepted, Wanted::Ready),
+            report_state(Preparing, "preparing"),
+        ),
+        (
+            "unprepared",
+            run(Preparing, Wanted::Ready),
+            Step::Run(Operation::Prepare),
+        ),
         (
             "prepared",
-            TaskRun { endpoint_phase: EndpointPhase::Detached, ..live(Preparing, Wanted::Ready) },
+            TaskRun {
+                endpoint_phase: EndpointPhase::Detached,
+                ..live(Preparing, Wanted::Ready)
+            },
             Step::Place(EndpointPhase::Attached),
         ),
-        ("not yet attached", TaskRun { settled: false, ..live(Preparing, Wanted::Ready) }, Step::Wait),
-        ("attached", live(Preparing, Wanted::Running), report_state(Ready, "prepared")),
-        ("ready waits for its desired state", live(Ready, Wanted::Ready), Step::Wait),
-        ("ready starts", live(Ready, Wanted::Running), report_state(Starting, "starting")),
-        ("starting", live(Starting, Wanted::Running), Step::Run(Operation::Start)),
+        (
+            "not yet attached",
+            TaskRun {
+                settled: false,
+                ..live(Preparing, Wanted::Ready)
+            },
+            Step::Wait,
+        ),
+        (
+            "attached",
+            live(Preparing, Wanted::Running),
+            report_state(Ready, "prepared"),
+        ),
+        (
+            "ready waits for its desired state",
+            live(Ready, Wanted::Ready),
+            Step::Wait,
+        ),
+        (
+            "ready starts",
+            live(Ready, Wanted::Running),
+            report_state(Starting, "starting"),
+        ),
+        (
+            "starting",
+            live(Starting, Wanted::Running),
+            Step::Run(Operation::Start),
+        ),
         (
             "started",
-            TaskRun { process: Process::Running { pid: 7 }, ..live(Starting, Wanted::Running) },
+            TaskRun {
+                process: Process::Running { pid: 7 },
+                ..live(Starting, Wanted::Running)
+            },
             report_state(Running, "started"),
         ),
         ("running", live(Running, Wanted::Running), Step::Wait),
         (
             "killed",
-            TaskRun { process: exited(137), ..live(Running, Wanted::Running) },
+            TaskRun {
+                process: exited(137),
+                ..live(Running, Wanted::Running)
+            },
             report_failure(TaskCause::Exited, "task: non-zero exit (137)"),
         ),
         (
             "exited with code 0",
-            TaskRun { process: exited(0), ..live(Running, Wanted::Running) },
+            TaskRun {
+                process: exited(0),
+                ..live(Running, Wanted::Running)
+            },
             report_state(Complete, "finished"),
         ),
         (
             "ended before it was seen running",
-            TaskRun { process: exited(1), ..live(Starting, Wanted::Running) },
+            TaskRun {
+                process: exited(1),
+                ..live(Starting, Wanted::Running)
+            },
             report_failure(TaskCause::Exited, "task: non-zero exit (1)"),
         ),
-        ("stop: drained first", live(Running, Wanted::Stopped), Step::Place(EndpointPhase::Draining)),
+        (
+            "stop: drained first",
+            live(Running, Wanted::Stopped),
+            Step::Place(EndpointPhase::Draining),
+        ),
         (
             "stop: waiting for the load balancer update",
             TaskRun {
@@ -246,16 +406,31 @@ fn each_task_state_has_expected_next_step() {
         ),
         (
             "stop: then signalled",
-            TaskRun { endpoint_phase: EndpointPhase::Draining, ..live(Running, Wanted::Stopped) },
+            TaskRun {
+                endpoint_phase: EndpointPhase::Draining,
+                ..live(Running, Wanted::Stopped)
+            },
             Step::Run(Operation::Stop),
         ),
         (
             "stopped",
-            TaskRun { process: exited(143), flushed: true, ..live(Running, Wanted::Stopped) },
+            TaskRun {
+                process: exited(143),
+                flushed: true,
+                ..live(Running, Wanted::Stopped)
+            },
             report_state(Shutdown, "shutdown"),
         ),
-        ("stopped before it ran", live(Ready, Wanted::Stopped), report_state(Shutdown, "shutdown")),
-        ("unassigned early", run(Assigned, Wanted::Gone), report_state(Shutdown, "shutdown")),
+        (
+            "stopped before it ran",
+            live(Ready, Wanted::Stopped),
+            report_state(Shutdown, "shutdown"),
+        ),
+        (
+            "unassigned early",
+            run(Assigned, Wanted::Gone),
+            report_state(Shutdown, "shutdown"),
+        ),
         (
             "no such image",
             TaskRun {
@@ -266,26 +441,53 @@ fn each_task_state_has_expected_next_step() {
         ),
         (
             "failed to start",
-            TaskRun { failure: Some(failure("exec", Origin::Task)), ..live(Starting, Wanted::Running) },
+            TaskRun {
+                failure: Some(failure("exec", Origin::Task)),
+                ..live(Starting, Wanted::Running)
+            },
             report(Failed, "failed", "exec".into()),
         ),
         (
             "finished: detached from the network",
-            TaskRun { process: exited(1), flushed: true, ..live(Failed, Wanted::Running) },
+            TaskRun {
+                process: exited(1),
+                flushed: true,
+                ..live(Failed, Wanted::Running)
+            },
             Step::Place(EndpointPhase::Detached),
         ),
         (
             "finished: removed from the runtime",
-            TaskRun { endpoint_phase: EndpointPhase::Detached, ..live(Failed, Wanted::Running) },
+            TaskRun {
+                endpoint_phase: EndpointPhase::Detached,
+                ..live(Failed, Wanted::Running)
+            },
             Step::Run(Operation::Remove),
         ),
         (
             "finished: kept while assigned",
-            TaskRun { removed: true, ..run(Failed, Wanted::Running) },
+            TaskRun {
+                removed: true,
+                ..run(Failed, Wanted::Running)
+            },
             Step::Wait,
         ),
-        ("finished: forgotten", TaskRun { removed: true, ..run(Failed, Wanted::Gone) }, Step::Forget),
-        ("busy", TaskRun { busy: Some(Operation::Stop), ..live(Running, Wanted::Running) }, Step::Wait),
+        (
+            "finished: forgotten",
+            TaskRun {
+                removed: true,
+                ..run(Failed, Wanted::Gone)
+            },
+            Step::Forget,
+        ),
+        (
+            "busy",
+            TaskRun {
+                busy: Some(Operation::Stop),
+                ..live(Running, Wanted::Running)
+            },
+            Step::Wait,
+        ),
     ];
     for (name, run, step) in cases {
         assert_eq!(next(&run), step, "{name}");
@@ -299,18 +501,31 @@ fn task_is_deregistered_and_drained_before_it_is_stopped() {
     let cases: Vec<(&str, TaskRun, Step)> = vec![
         (
             "stopping: keeps serving until deregistered",
-            TaskRun { departure: DeparturePhase::Deregistering, ..live(Running, Wanted::Stopped) },
+            TaskRun {
+                departure: DeparturePhase::Deregistering,
+                ..live(Running, Wanted::Stopped)
+            },
             Step::Wait,
         ),
         (
             "stopping: removed from local load balancers",
-            TaskRun { departure: DeparturePhase::Draining, ..live(Running, Wanted::Stopped) },
+            TaskRun {
+                departure: DeparturePhase::Draining,
+                ..live(Running, Wanted::Stopped)
+            },
             Step::Place(EndpointPhase::Draining),
         ),
-        ("stopping: connections are drained", cleared(Running), Step::Run(Operation::Drain)),
+        (
+            "stopping: connections are drained",
+            cleared(Running),
+            Step::Run(Operation::Drain),
+        ),
         (
             "stopping: then signalled",
-            TaskRun { departure: DeparturePhase::Drained, ..cleared(Running) },
+            TaskRun {
+                departure: DeparturePhase::Drained,
+                ..cleared(Running)
+            },
             Step::Run(Operation::Stop),
         ),
         (
@@ -324,12 +539,18 @@ fn task_is_deregistered_and_drained_before_it_is_stopped() {
         ),
         (
             "stopped: data is flushed",
-            TaskRun { process: exited(143), ..live(Running, Wanted::Stopped) },
+            TaskRun {
+                process: exited(143),
+                ..live(Running, Wanted::Stopped)
+            },
             Step::Run(Operation::Flush),
         ),
         (
             "finished: data is flushed",
-            TaskRun { process: exited(1), ..live(Failed, Wanted::Running) },
+            TaskRun {
+                process: exited(1),
+                ..live(Failed, Wanted::Running)
+            },
             Step::Run(Operation::Flush),
         ),
     ];
@@ -356,8 +577,7 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
     use TaskState::{Complete, Preparing, Ready, Running, Starting};
     let found = |state| Some((prepared(), state));
     let up = RunState::Running { pid: 7 };
-    let (err, cause) = (LOST.to_owned(), Some(TaskCause::Exited));
-    let lost = Step::Report(Report { state: TaskState::Failed, message: "lost", err, cause });
+    let lost = Step::Report(Interruption::Lost.report(false));
     let cases = [
         ("still running", Running, found(up.clone()), Step::Wait),
         ("started, unreported", Starting, found(up.clone()), Step::Wait),
@@ -370,7 +590,12 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
         ("vanished", Running, None, lost.clone()),
         ("vanished while starting", Starting, None, lost),
         ("not started", Preparing, None, Step::Run(Operation::Prepare)),
-        ("prepared, then lost its namespace", Ready, None, Step::Run(Operation::Prepare)),
+        (
+            "prepared, then lost its namespace",
+            Ready,
+            None,
+            Step::Run(Operation::Prepare),
+        ),
         (
             "finished, not removed",
             Complete,
@@ -380,7 +605,11 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
         ("finished", Complete, None, Step::Wait),
     ];
     for (name, state, found, step) in cases {
-        assert_eq!(next(&TaskRun::adopted(Wanted::Running, state, found)), step, "{name}");
+        assert_eq!(
+            next(&TaskRun::adopted(Wanted::Running, state, found)),
+            step,
+            "{name}"
+        );
     }
 }
 
@@ -392,7 +621,12 @@ fn run_until_idle(run: &mut TaskRun) -> Vec<Step> {
         match &step {
             Step::Wait | Step::Forget => return steps,
             Step::Report(report) => {
-                assert!(report.state > run.state, "{:?} after {:?}", report.state, run.state);
+                assert!(
+                    report.state > run.state,
+                    "{:?} after {:?}",
+                    report.state,
+                    run.state
+                );
                 run.state = report.state;
             }
             Step::Place(endpoint_phase) => run.endpoint_phase = *endpoint_phase,
@@ -407,7 +641,10 @@ fn run_until_idle(run: &mut TaskRun) -> Vec<Step> {
             }
         }
         steps.push(step);
-        assert!(steps.len() < 50, "the state machine does not terminate: {steps:?}");
+        assert!(
+            steps.len() < 50,
+            "the state machine does not terminate: {steps:?}"
+        );
     }
 }
 
@@ -431,7 +668,10 @@ fn task_always_ends_up_in_its_desired_state() {
 
 #[test]
 fn task_is_drained_then_stopped_then_removed_on_shutdown() {
-    let mut run = TaskRun { departure: DeparturePhase::Draining, ..live(TaskState::Running, Wanted::Gone) };
+    let mut run = TaskRun {
+        departure: DeparturePhase::Draining,
+        ..live(TaskState::Running, Wanted::Gone)
+    };
     let steps = run_until_idle(&mut run);
     assert_eq!(
         steps,
@@ -457,9 +697,80 @@ fn reboot_and_eviction_shut_down_task_that_runs_until_exit() {
     for (run, state) in [
         (exited(0), TaskState::Complete),
         (exited(KILLED), TaskState::Failed),
-        (TaskRun { host_shutdown: true, ..exited(0) }, TaskState::Shutdown),
-        (TaskRun { eviction: Some("full".to_owned()), ..exited(KILLED) }, TaskState::Shutdown),
+        (
+            TaskRun {
+                ended_by: Some(Interruption::HostShutdown),
+                ..exited(0)
+            },
+            TaskState::Shutdown,
+        ),
+        (
+            TaskRun {
+                ended_by: Some(eviction()),
+                ..exited(KILLED)
+            },
+            TaskState::Shutdown,
+        ),
     ] {
-        assert!(matches!(next(&run), Step::Report(report) if report.state == state), "{run:?}");
+        assert!(
+            matches!(next(&run), Step::Report(report) if report.state == state),
+            "{run:?}"
+        );
     }
+}
+
+/// Returns the final state and cause of a running task that exits with `code` after `interruptions`.
+fn end_after(interruptions: &[Interruption], health: Health, code: i32) -> (TaskState, Option<TaskCause>) {
+    let mut run = with_health(TaskState::Running, health, Wanted::Running);
+    run.process = Process::Exited { code };
+    for interruption in interruptions {
+        run.interrupt(interruption.clone());
+    }
+    match next(&run) {
+        Step::Report(report) => (report.state, report.cause),
+        step => panic!("{step:?}"),
+    }
+}
+
+#[test]
+fn lost_task_neither_fails_nor_completes() {
+    for code in [0, 1, KILLED] {
+        assert_eq!(
+            end_after(&[Interruption::Lost], Health::Healthy, code),
+            (TaskState::Shutdown, Some(TaskCause::Exited))
+        );
+    }
+}
+
+#[test]
+fn order_of_interruptions_does_not_matter() {
+    let ascending = [
+        Interruption::Runtime,
+        eviction(),
+        Interruption::Lost,
+        Interruption::HostShutdown,
+    ];
+    for (index, higher) in ascending.iter().enumerate() {
+        let expected = higher.report(false);
+        for lower in &ascending[..index] {
+            for pair in [[lower.clone(), higher.clone()], [higher.clone(), lower.clone()]] {
+                assert_eq!(
+                    end_after(&pair, Health::Healthy, KILLED),
+                    (expected.state, expected.cause)
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn interruption_does_not_hide_own_end_of_task() {
+    assert_eq!(
+        end_after(&[Interruption::Runtime], Health::Unhealthy, 0),
+        (TaskState::Failed, Some(TaskCause::Unhealthy))
+    );
+    assert_eq!(
+        end_after(&[eviction()], Health::Healthy, 0),
+        (TaskState::Complete, None)
+    );
 }

@@ -28,7 +28,10 @@ impl SelfSigned {
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut parameters);
         let key = KeyPair::generate().unwrap();
-        Self { certificate: parameters.self_signed(&key).unwrap(), key }
+        Self {
+            certificate: parameters.self_signed(&key).unwrap(),
+            key,
+        }
     }
 
     /// Returns the TLS settings of a server with this certificate, which requires the `client` certificate if set.
@@ -41,7 +44,12 @@ impl SelfSigned {
         });
         let key = PrivateKeyDer::try_from(self.key.serialize_der()).unwrap();
         let config = ServerConfig::builder().with_client_cert_verifier(verifier);
-        Arc::new(config.with_single_cert(vec![self.certificate.der().clone()], key).unwrap()).into()
+        Arc::new(
+            config
+                .with_single_cert(vec![self.certificate.der().clone()], key)
+                .unwrap(),
+        )
+        .into()
     }
 }
 
@@ -83,7 +91,11 @@ impl Server {
 
 #[tokio::test]
 async fn registry_requires_tls_by_default() {
-    let refused = behind_proxy(None).await.refusal("app:1", Some(login("secret"))).await.to_string();
+    let refused = behind_proxy(None)
+        .await
+        .refusal("app:1", Some(login("secret")))
+        .await
+        .to_string();
     assert!(refused.contains("does not use TLS"), "{refused}");
 }
 
@@ -96,7 +108,10 @@ async fn self_signed_certificate_is_accepted_only_if_trusted_and_valid() {
         (SelfSigned::new("192.0.2.1", expire), false),
     ] {
         let server = behind_proxy(Some(own.acceptor(None))).await;
-        server.add_certificate_file("other.crt", &SelfSigned::new("192.0.2.1", |_| {}).certificate.pem());
+        server.add_certificate_file(
+            "other.crt",
+            &SelfSigned::new("192.0.2.1", |_| {}).certificate.pem(),
+        );
         let refused = server.refusal("app:1", None).await.to_string();
         assert!(refused.contains("save its CA certificate as"), "{refused}");
         server.add_certificate_file("ca.crt", &own.certificate.pem());
@@ -111,17 +126,33 @@ async fn client_certificate_is_presented() {
     let client = SelfSigned::new("node.test", |it| it.is_ca = IsCa::NoCa);
     let server = behind_proxy(Some(own.acceptor(Some(client.certificate.der())))).await;
     server.add_certificate_file("ca.crt", &own.certificate.pem());
-    assert!(matches!(server.refusal("app:1", None).await, RegistryError::Unreachable { .. }));
+    assert!(matches!(
+        server.refusal("app:1", None).await,
+        RegistryError::Unreachable { .. }
+    ));
     server.add_certificate_file("client.cert", &client.certificate.pem());
     let incomplete = server.refusal("app:1", None).await.to_string();
-    assert!(incomplete.contains("client.cert: this client certificate has no .key file"), "{incomplete}");
+    assert!(
+        incomplete.contains("client.cert: this client certificate has no .key file"),
+        "{incomplete}"
+    );
     server.add_certificate_file("client.key", &own.key.serialize_pem());
-    assert!(server.refusal("app:1", None).await.to_string().contains("client.key: this key does not belong"));
+    assert!(
+        server
+            .refusal("app:1", None)
+            .await
+            .to_string()
+            .contains("client.key: this key does not belong")
+    );
     server.add_certificate_file("client.key", &format!("\u{feff}{}", client.key.serialize_pem()));
     server.open("app:1", None).resolve().await.unwrap();
     server.add_certificate_file("ca.crt", "not PEM");
     assert!(
-        server.refusal("app:1", None).await.to_string().contains("ca.crt: expected complete certificates")
+        server
+            .refusal("app:1", None)
+            .await
+            .to_string()
+            .contains("ca.crt: expected complete certificates")
     );
 }
 

@@ -1,6 +1,6 @@
 //! The capabilities of a task. See capabilities(7).
 
-use mesh_core::spec::ContainerOptions;
+use mesh_model::spec::ContainerOptions;
 use rustix::thread::CapabilitySet;
 
 use crate::error::RuntimeError;
@@ -41,7 +41,10 @@ pub fn of_task(options: &ContainerOptions) -> Result<CapabilitySet, RuntimeError
 fn parse(names: &[String]) -> Result<(bool, CapabilitySet), RuntimeError> {
     let (mut all, mut set) = (false, CapabilitySet::empty());
     for name in names {
-        let unknown = || RuntimeError::Invalid { field: "capability", reason: format!("{name:?}") };
+        let unknown = || RuntimeError::Invalid {
+            field: "capability",
+            reason: format!("{name:?}"),
+        };
         match name.trim_start_matches("CAP_") {
             "ALL" => all = true,
             name => set |= CapabilitySet::from_name(name).ok_or_else(unknown)?,
@@ -57,15 +60,22 @@ mod tests {
     fn set(add: &[&str], drop: &[&str]) -> CapabilitySet {
         let names = |names: &[&str]| names.iter().copied().map(str::to_owned).collect();
         let (capability_add, capability_drop) = (names(add), names(drop));
-        of_task(&ContainerOptions { capability_add, capability_drop, ..ContainerOptions::default() })
-            .expect("known")
+        of_task(&ContainerOptions {
+            capability_add,
+            capability_drop,
+            ..ContainerOptions::default()
+        })
+        .expect("known")
     }
 
     #[test]
     fn capabilities_are_added_and_dropped_as_in_docker() {
         let admin = CapabilitySet::NET_ADMIN;
         assert_eq!(set(&[], &[]), DEFAULT);
-        assert_eq!(set(&["CAP_NET_ADMIN"], &["KILL"]), (DEFAULT - CapabilitySet::KILL) | admin);
+        assert_eq!(
+            set(&["CAP_NET_ADMIN"], &["KILL"]),
+            (DEFAULT - CapabilitySet::KILL) | admin
+        );
         assert_eq!(set(&["CAP_NET_ADMIN"], &["ALL"]), admin);
         assert_eq!(set(&["ALL"], &["CAP_NET_ADMIN"]), CapabilitySet::all() - admin);
         assert_eq!(set(&[], &["ALL"]), CapabilitySet::empty());

@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use mesh_core::spec::ContainerOptions;
+use mesh_model::spec::ContainerOptions;
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceBuilder, LinuxDeviceCgroup, LinuxDeviceType};
 use rustix::fs::{major, minor};
 
@@ -29,8 +29,12 @@ impl Devices {
     /// nor a directory that contains a device.
     pub fn find(options: &ContainerOptions) -> Result<Self, RuntimeError> {
         let mut all = LinuxDeviceCgroup::default();
-        all.set_allow(options.privileged).set_access(Some("rwm".to_owned()));
-        let mut devices = Self { nodes: Vec::new(), rules: vec![all] };
+        all.set_allow(options.privileged)
+            .set_access(Some("rwm".to_owned()));
+        let mut devices = Self {
+            nodes: Vec::new(),
+            rules: vec![all],
+        };
         for device in &options.devices {
             let first = devices.nodes.len();
             if let Ok(source) = fs::canonicalize(&device.host_path) {
@@ -38,7 +42,10 @@ impl Devices {
             }
             if devices.nodes.len() == first {
                 let reason = format!("{} is not a device on this node", device.host_path);
-                return Err(RuntimeError::Invalid { field: "device", reason });
+                return Err(RuntimeError::Invalid {
+                    field: "device",
+                    reason,
+                });
             }
             for node in devices.nodes[first..].iter().filter(|_| !options.privileged) {
                 let mut rule = LinuxDeviceCgroup::from(node);
@@ -56,13 +63,18 @@ impl Devices {
     /// recursively. Skips symbolic links, files that are not devices, and directory entries that are named in
     /// `PER_CONTAINER`.
     fn add(&mut self, source: &Path, target: &Path) -> Result<(), RuntimeError> {
-        let Ok(file) = fs::symlink_metadata(source) else { return Ok(()) };
+        let Ok(file) = fs::symlink_metadata(source) else {
+            return Ok(());
+        };
         let kind = match file.file_type() {
             kind if kind.is_block_device() => LinuxDeviceType::B,
             kind if kind.is_char_device() => LinuxDeviceType::C,
             kind if kind.is_dir() => {
-                let names =
-                    fs::read_dir(source).into_iter().flatten().flatten().map(|entry| entry.file_name());
+                let names = fs::read_dir(source)
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .map(|entry| entry.file_name());
                 let mut names = names.filter(|name| !PER_CONTAINER.iter().any(|own| name == own));
                 return names.try_for_each(|name| self.add(&source.join(&name), &target.join(&name)));
             }
@@ -70,7 +82,12 @@ impl Devices {
         };
         let node = LinuxDeviceBuilder::default().path(target).typ(kind);
         let node = node.major(major(file.rdev())).minor(minor(file.rdev()));
-        self.nodes.push(node.file_mode(file.mode() & 0o7777).uid(file.uid()).gid(file.gid()).build()?);
+        self.nodes.push(
+            node.file_mode(file.mode() & 0o7777)
+                .uid(file.uid())
+                .gid(file.gid())
+                .build()?,
+        );
         Ok(())
     }
 }

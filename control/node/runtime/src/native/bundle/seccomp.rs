@@ -3,7 +3,7 @@
 //! In Docker's format, a rule can have conditions. For example, a rule can allow a system call only if the container
 //! has a certain capability.
 
-use mesh_core::spec::{ContainerOptions, Seccomp};
+use mesh_model::spec::{ContainerOptions, Seccomp};
 use oci_spec::runtime::{Arch, LinuxSeccomp};
 use rustix::thread::CapabilitySet;
 use serde::Deserialize;
@@ -19,7 +19,10 @@ const DEFAULT_PROFILE: &str = include_str!("seccomp.json");
 /// The Go name (`GOARCH`) of this machine's architecture, and the system call ABIs that its kernel supports. The native
 /// ABI comes first.
 #[cfg(target_arch = "x86_64")]
-const ARCH: (&str, &[Arch]) = ("amd64", &[Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32]);
+const ARCH: (&str, &[Arch]) = (
+    "amd64",
+    &[Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32],
+);
 #[cfg(target_arch = "aarch64")]
 const ARCH: (&str, &[Arch]) = ("arm64", &[Arch::ScmpArchAarch64, Arch::ScmpArchArm]);
 
@@ -56,15 +59,26 @@ impl Conditions {
     ///
     /// `held` is the task's capability set, and `kernel` is the kernel's release string.
     fn evaluate(self, held: CapabilitySet, kernel: &str) -> impl Iterator<Item = bool> {
-        let version = |text: &str| text.split(['.', '-']).take(2).map(|part| part.parse().ok()).collect();
+        let version = |text: &str| {
+            text.split(['.', '-'])
+                .take(2)
+                .map(|part| part.parse().ok())
+                .collect()
+        };
         let is_recent = |minimum: String| Vec::<Option<u32>>::ge(&version(kernel), &version(&minimum));
         let is_held = move |name: String| {
             CapabilitySet::from_name(name.trim_start_matches("CAP_")).is_some_and(|bit| held.contains(bit))
         };
         let arches = self.arches.filter(|names| !names.is_empty());
-        let others =
-            [arches.map(|names| names.iter().any(|name| name == ARCH.0)), self.min_kernel.map(is_recent)];
-        self.caps.into_iter().flatten().map(is_held).chain(others.into_iter().flatten())
+        let others = [
+            arches.map(|names| names.iter().any(|name| name == ARCH.0)),
+            self.min_kernel.map(is_recent),
+        ];
+        self.caps
+            .into_iter()
+            .flatten()
+            .map(is_held)
+            .chain(others.into_iter().flatten())
     }
 }
 
@@ -78,20 +92,37 @@ pub fn filter(options: &ContainerOptions) -> Result<Option<LinuxSeccomp>, Runtim
     };
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let filter = convert(profile, capabilities::of_task(options)?, &kernel);
-    filter
-        .map(Some)
-        .map_err(|error| RuntimeError::Invalid { field: "seccomp profile", reason: error.to_string() })
+    filter.map(Some).map_err(|error| RuntimeError::Invalid {
+        field: "seccomp profile",
+        reason: error.to_string(),
+    })
 }
 
 fn convert(profile: &str, held: CapabilitySet, kernel: &str) -> serde_json::Result<LinuxSeccomp> {
-    let Profile { arch_map, syscalls, oci: mut filter } = serde_json::from_str(profile)?;
+    let Profile {
+        arch_map,
+        syscalls,
+        oci: mut filter,
+    } = serde_json::from_str(profile)?;
     if arch_map.is_some() {
         filter.set_architectures(Some(ARCH.1.to_vec()));
     }
     let mut rules = Vec::new();
-    for Rule { name, includes, excludes, mut oci } in syscalls.unwrap_or_default() {
-        if includes.unwrap_or_default().evaluate(held, kernel).all(|holds| holds)
-            && !excludes.unwrap_or_default().evaluate(held, kernel).any(|holds| holds)
+    for Rule {
+        name,
+        includes,
+        excludes,
+        mut oci,
+    } in syscalls.unwrap_or_default()
+    {
+        if includes
+            .unwrap_or_default()
+            .evaluate(held, kernel)
+            .all(|holds| holds)
+            && !excludes
+                .unwrap_or_default()
+                .evaluate(held, kernel)
+                .any(|holds| holds)
         {
             oci.extend(name.map(|name| ("names".to_owned(), vec![name].into())));
             rules.push(serde_json::from_value(oci.into())?);
@@ -107,7 +138,12 @@ mod tests {
 
     fn names(profile: &str, held: CapabilitySet) -> Vec<String> {
         let filter = convert(profile, held, "6.12.1-amd64").unwrap();
-        filter.syscalls().iter().flatten().flat_map(|rule| rule.names().clone()).collect()
+        filter
+            .syscalls()
+            .iter()
+            .flatten()
+            .flat_map(|rule| rule.names().clone())
+            .collect()
     }
 
     #[test]
@@ -120,7 +156,10 @@ mod tests {
             {"names": ["old"], "action": "SCMP_ACT_ALLOW", "includes": {"minKernel": "6.8"}},
             {"names": ["new"], "action": "SCMP_ACT_ALLOW", "includes": {"minKernel": "6.13"}}]}"#;
         assert_eq!(names(profile, CapabilitySet::empty()), ["plain", "user", "old"]);
-        assert_eq!(names(profile, CapabilitySet::SYS_ADMIN), ["plain", "admin", "old"]);
+        assert_eq!(
+            names(profile, CapabilitySet::SYS_ADMIN),
+            ["plain", "admin", "old"]
+        );
     }
 
     #[test]

@@ -5,11 +5,11 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use mesh_core::port::Port;
-use mesh_core::spec::{HealthConfig, HealthTest};
+use mesh_model::port::Port;
+use mesh_model::spec::{HealthConfig, HealthTest};
+use parking_lot::Mutex;
 
 use super::ImageConfig;
 
@@ -58,9 +58,14 @@ pub fn config(reference: &str) -> Option<ImageConfig> {
 /// these settings do not make `whoami` serve HTTP.
 pub fn health_config(args: &[String], env: &[String]) -> HealthConfig {
     let port = mesh_whoami::http_port(args, env).and_then(Port::new);
-    let Some(port) = port else { return HealthConfig::default() };
+    let Some(port) = port else {
+        return HealthConfig::default();
+    };
     HealthConfig {
-        test: HealthTest::Http { port, path: "/healthz".to_owned() },
+        test: HealthTest::Http {
+            port,
+            path: "/healthz".to_owned(),
+        },
         interval: Some(INTERVAL),
         timeout: Some(TIMEOUT),
         start_period: Some(START_PERIOD),
@@ -74,7 +79,7 @@ pub fn health_config(args: &[String], env: &[String]) -> HealthConfig {
 pub fn ensure_layer(exe: &Path, path: &Path) -> io::Result<()> {
     // Tasks that start together wait for one copy of the binary, instead of making one copy each.
     static CREATING: Mutex<()> = Mutex::new(());
-    let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _creating = CREATING.lock();
     if path.exists() {
         return Ok(());
     }
@@ -84,14 +89,19 @@ pub fn ensure_layer(exe: &Path, path: &Path) -> io::Result<()> {
     }
     fs::create_dir_all(&temp_dir)?;
     // Set the modes explicitly, so that the umask does not affect the image.
-    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
     set_mode(&temp_dir, 0o755)?;
     for (directory, mode) in DIRECTORIES {
         let directory = temp_dir.join(directory);
         fs::create_dir(&directory)?;
         set_mode(&directory, mode)?;
     }
-    let etc = [("passwd", PASSWD), ("group", GROUP), ("hosts", ""), ("hostname", ""), ("resolv.conf", "")];
+    let etc = [
+        ("passwd", PASSWD),
+        ("group", GROUP),
+        ("hosts", ""),
+        ("hostname", ""),
+        ("resolv.conf", ""),
+    ];
     for (name, text) in etc {
         let file = temp_dir.join("etc").join(name);
         fs::write(&file, text)?;
@@ -101,13 +111,21 @@ pub fn ensure_layer(exe: &Path, path: &Path) -> io::Result<()> {
     fs::rename(&temp_dir, path)
 }
 
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
 /// Hard-links `exe` to `to`, so that several test nodes on one machine share one copy in memory. Falls back to copying,
 /// for example across file systems or if the binary was replaced while it ran.
 fn link_or_copy(exe: &Path, to: &Path) -> io::Result<()> {
     let linked = fs::canonicalize(exe).and_then(|file| {
         let same = fs::metadata(&file)?.ino() == fs::metadata(exe)?.ino();
         let executable = fs::metadata(&file)?.mode() & 0o111 == 0o111;
-        if same && executable { fs::hard_link(file, to) } else { Err(io::ErrorKind::NotFound.into()) }
+        if same && executable {
+            fs::hard_link(file, to)
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
     });
     linked.or_else(|_| {
         fs::copy(exe, to)?;
@@ -135,13 +153,23 @@ mod tests {
                 });
             }
         });
-        assert_eq!(fs::read_dir(layers).unwrap().count(), 1, "no temporary directory should remain");
+        assert_eq!(
+            fs::read_dir(layers).unwrap().count(),
+            1,
+            "no temporary directory should remain"
+        );
     }
 
     #[test]
     fn whoami_image_has_health_check_only_if_it_serves_http() {
-        assert_eq!(health_config(&["ping".to_owned(), "web".to_owned()], &[]), HealthConfig::default());
-        let test = HealthTest::Http { port: Port::new(80).expect("port"), path: "/healthz".to_owned() };
+        assert_eq!(
+            health_config(&["ping".to_owned(), "web".to_owned()], &[]),
+            HealthConfig::default()
+        );
+        let test = HealthTest::Http {
+            port: Port::new(80).expect("port"),
+            path: "/healthz".to_owned(),
+        };
         assert_eq!(health_config(&[], &[]).test, test);
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_core::spec::{HealthConfig, HealthTest};
 use mesh_image::Healthcheck;
+use mesh_model::spec::{HealthConfig, HealthTest};
 
 use super::ImageConfig;
 use crate::task::signal_number;
@@ -14,7 +14,11 @@ use crate::task::signal_number;
 pub fn read(config: mesh_image::ImageConfig) -> ImageConfig {
     let volumes: BTreeSet<String> = config.volumes.iter().map(|path| absolute(path)).collect();
     ImageConfig {
-        entrypoint: if config.entrypoint == [""] { Vec::new() } else { config.entrypoint },
+        entrypoint: if config.entrypoint == [""] {
+            Vec::new()
+        } else {
+            config.entrypoint
+        },
         cmd: config.cmd,
         env: config.env,
         user: config.user,
@@ -41,15 +45,23 @@ fn absolute(path: &str) -> String {
 }
 
 fn health(check: Healthcheck) -> HealthConfig {
-    let time = |nanoseconds| Some(nanoseconds).filter(|time| *time > 0).map(Duration::from_nanos);
+    let time = |nanoseconds| {
+        Some(nanoseconds)
+            .filter(|time| *time > 0)
+            .map(Duration::from_nanos)
+    };
     let mut words = check.test.into_iter();
     let test = match (words.next().as_deref(), words.len()) {
         (None | Some(""), _) => HealthTest::Inherit,
         (Some("CMD"), 1..) => HealthTest::Exec(words.collect()),
         (Some("CMD-SHELL"), 1) => HealthTest::Shell(words.collect()),
-        (Some("CMD-SHELL"), 2..) => {
-            HealthTest::Exec(["/bin/sh", "-c"].map(str::to_owned).into_iter().chain(words).collect())
-        }
+        (Some("CMD-SHELL"), 2..) => HealthTest::Exec(
+            ["/bin/sh", "-c"]
+                .map(str::to_owned)
+                .into_iter()
+                .chain(words)
+                .collect(),
+        ),
         _ => HealthTest::Disabled,
     };
     HealthConfig {
@@ -68,7 +80,11 @@ mod tests {
 
     fn config(test: &str, stop_signal: &str) -> mesh_image::ImageConfig {
         let test = test.split(' ').map(str::to_owned).collect();
-        let check = Healthcheck { test, interval: 2_000_000_000, ..Healthcheck::default() };
+        let check = Healthcheck {
+            test,
+            interval: 2_000_000_000,
+            ..Healthcheck::default()
+        };
         mesh_image::ImageConfig {
             stop_signal: stop_signal.to_owned(),
             healthcheck: Some(check),
@@ -81,9 +97,18 @@ mod tests {
         let read_one = |test, signal| read(config(test, signal));
         let image = read_one("CMD curl localhost", "SIGQUIT");
         assert_eq!(image.stop_signal, Some(3));
-        assert_eq!(image.health.test, HealthTest::Exec(vec!["curl".to_owned(), "localhost".to_owned()]));
-        assert_eq!((image.health.interval, image.health.retries), (Some(Duration::from_secs(2)), None));
-        assert_eq!(read_one("CMD-SHELL true", "").health.test, HealthTest::Shell("true".to_owned()));
+        assert_eq!(
+            image.health.test,
+            HealthTest::Exec(vec!["curl".to_owned(), "localhost".to_owned()])
+        );
+        assert_eq!(
+            (image.health.interval, image.health.retries),
+            (Some(Duration::from_secs(2)), None)
+        );
+        assert_eq!(
+            read_one("CMD-SHELL true", "").health.test,
+            HealthTest::Shell("true".to_owned())
+        );
         assert_eq!(read_one("NONE", "").health.test, HealthTest::Disabled);
         let shell = ["/bin/sh", "-c", "a", "b"].map(str::to_owned).to_vec();
         assert_eq!(read_one("CMD-SHELL a b", "").health.test, HealthTest::Exec(shell));
@@ -105,7 +130,10 @@ mod tests {
     #[test]
     fn volume_paths_become_absolute_and_unique() {
         let paths = ["data", "/data/", "./data", "../data", "/a/../b//c", "[/data]"];
-        let stored = mesh_image::ImageConfig { volumes: paths.map(str::to_owned).into(), ..config("", "") };
+        let stored = mesh_image::ImageConfig {
+            volumes: paths.map(str::to_owned).into(),
+            ..config("", "")
+        };
         assert_eq!(read(stored).volumes, ["/[/data]", "/b/c", "/data"]);
     }
 }

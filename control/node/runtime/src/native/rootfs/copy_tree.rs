@@ -27,7 +27,11 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Copies the contents of the directory `from` into the directory `to`. Devices and sockets are skipped.
 pub fn copy(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
-    Copier { top: to, linked: HashMap::new() }.directory(from, to, Path::new("."))
+    Copier {
+        top: to,
+        linked: HashMap::new(),
+    }
+    .directory(from, to, Path::new("."))
 }
 
 struct Copier<'a> {
@@ -60,10 +64,22 @@ impl Copier<'_> {
         let stat = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
         if let Some(first) = self.linked.get(&(stat.st_dev, stat.st_ino)) {
             let dir = open_beneath(self.top, first.parent().unwrap_or(first))?;
-            return Ok(linkat(dir, first.file_name().unwrap_or_default(), to, name, AtFlags::empty())?);
+            return Ok(linkat(
+                dir,
+                first.file_name().unwrap_or_default(),
+                to,
+                name,
+                AtFlags::empty(),
+            )?);
         }
-        let open =
-            |at, flags| openat(at, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+        let open = |at, flags| {
+            openat(
+                at,
+                name,
+                flags | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                Mode::RUSR | Mode::WUSR,
+            )
+        };
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => {
                 mkdirat(to, name, Mode::RWXU)?;
@@ -94,11 +110,18 @@ impl Copier<'_> {
 pub fn copy_attributes(from: &impl AsFd, to: &impl AsFd) -> io::Result<()> {
     let stat = fstat(from)?;
     // Set the owner first, because changing it clears setuid bits and file capabilities.
-    fchown(to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
+    fchown(
+        to,
+        Some(Uid::from_raw(stat.st_uid)),
+        Some(Gid::from_raw(stat.st_gid)),
+    )?;
     fchmod(to, Mode::from_raw_mode(stat.st_mode))?;
     let mut names = vec![0; XATTR_BYTES_MAX];
     let length = flistxattr(from, &mut names[..]).unwrap_or(0);
-    for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+    for name in names[..length]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+    {
         let mut value = vec![0; XATTR_BYTES_MAX];
         let length = fgetxattr(from, name, &mut value[..])?;
         let _unsupported = fsetxattr(to, name, &value[..length], XattrFlags::empty());
@@ -107,7 +130,10 @@ pub fn copy_attributes(from: &impl AsFd, to: &impl AsFd) -> io::Result<()> {
 }
 
 fn times(stat: &Stat) -> Timestamps {
-    let time = |tv_sec, tv_nsec: u64| Timespec { tv_sec, tv_nsec: i64::try_from(tv_nsec).unwrap_or(0) };
+    let time = |tv_sec, tv_nsec: u64| Timespec {
+        tv_sec,
+        tv_nsec: i64::try_from(tv_nsec).unwrap_or(0),
+    };
     Timestamps {
         last_access: time(stat.st_atime, stat.st_atime_nsec),
         last_modification: time(stat.st_mtime, stat.st_mtime_nsec),

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use super::copy_tree;
 use crate::live_mounts::{clone_mount, resolve};
 use crate::native::mounts::{Device, TaskVolume};
+use crate::volume::record_fill;
 
 /// Mount option names, as in mount(8), and the corresponding mount(2) flags.
 const FLAGS: [(&str, MsFlags); 9] = [
@@ -39,7 +40,10 @@ pub fn open(volume: &TaskVolume, root: &OwnedFd, target: &Path) -> io::Result<Ow
     }
     let subpath = volume.subpath.as_deref().unwrap_or(".");
     let source = resolve::open_beneath(&File::open(&data)?, Path::new(subpath)).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot access subpath {subpath:?} of the volume: {error}"))
+        io::Error::new(
+            error.kind(),
+            format!("cannot access subpath {subpath:?} of the volume: {error}"),
+        )
     })?;
     if volume.fill && !volume.is_read_only() {
         fill(volume, &source, root, target)?;
@@ -57,7 +61,13 @@ fn mount_device(device: &Device, at: &Path) -> nix::Result<()> {
         }
     }
     let rest = rest.join(",");
-    mount(Some(device.source.as_str()), at, Some(device.kind.as_str()), flags, Some(rest.as_str()))
+    mount(
+        Some(device.source.as_str()),
+        at,
+        Some(device.kind.as_str()),
+        flags,
+        Some(rest.as_str()),
+    )
 }
 
 /// Fills an empty volume with the files that the image has at the volume's mount point. `source` and `target` describe
@@ -79,7 +89,10 @@ fn fill(volume: &TaskVolume, source: &OwnedFd, root: &OwnedFd, target: &Path) ->
         (Err(Errno::NOENT | Errno::NOTDIR), _) | (_, Err(Errno::NOTDIR)) => return Ok(()),
         (from, to) => (from?, to?),
     };
-    if Dir::read_from(&to)?.flatten().any(|entry| !matches!(entry.file_name().to_bytes(), b"." | b"..")) {
+    if Dir::read_from(&to)?
+        .flatten()
+        .any(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
+    {
         return Ok(());
     }
     if volume.device.is_some() || volume.subpath.is_some() {
@@ -106,5 +119,6 @@ fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         fs::rename(entry.path(), to.join(entry.file_name()))?;
     }
+    record_fill(to);
     fs::remove_dir(from)
 }

@@ -40,7 +40,10 @@ pub fn copy(dir: &TaskDir, verb: &str, path: &Path) -> ExitCode {
             WRITE | WRITE_AS_USER => write(&root, path, ownership),
             _ => root.stat(path),
         };
-        Ok((root, found.map_err(|error| classify_error(&record, path, &error))?))
+        Ok((
+            root,
+            found.map_err(|error| classify_error(&record, path, &error))?,
+        ))
     });
     let sent = match done {
         Ok((root, found)) => send(&Ok(found)).and_then(|()| match verb {
@@ -49,7 +52,11 @@ pub fn copy(dir: &TaskDir, verb: &str, path: &Path) -> ExitCode {
         }),
         Err(failure) => send(&Err(failure)),
     };
-    if sent.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if sent.is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn send(report: &CopyReport) -> io::Result<()> {
@@ -59,7 +66,13 @@ fn send(report: &CopyReport) -> io::Result<()> {
 }
 
 fn write(root: &Root, path: &Path, ownership: Ownership) -> io::Result<FileInfo> {
-    Unpack { root, directory: path, name: None, ownership }.run(io::stdin().lock())?;
+    Unpack {
+        root,
+        directory: path,
+        name: None,
+        ownership,
+    }
+    .run(io::stdin().lock())?;
     root.stat(path)
 }
 
@@ -69,32 +82,47 @@ fn enter(dir: &TaskDir, as_user: bool) -> Result<(TaskRecord, Root, Ownership), 
     let (record, pidfd) = running_task(dir)?;
     record.cgroup.join(std::process::id())?;
     // Look up the task's user before entering the task's mount namespace, because the lookup needs the node's `/proc`.
-    let user = as_user.then(|| user::resolve(&task_root(&pidfd)?, &record, None)).transpose()?;
+    let user = as_user
+        .then(|| user::resolve(&task_root(&pidfd)?, &record, None))
+        .transpose()?;
     setns(&pidfd, CloneFlags::CLONE_NEWNS).map_err(RuntimeError::of_task("enter the task's file system"))?;
     let drop_capabilities = capabilities(None).and_then(|held| {
         let kept = held.permitted & DEFAULT;
         set_capabilities(
             None,
-            CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
+            CapabilitySets {
+                effective: kept,
+                permitted: kept,
+                inheritable: CapabilitySet::empty(),
+            },
         )
     });
     drop_capabilities.map_err(RuntimeError::of_task("drop capabilities"))?;
     let root = Root::open(Path::new("/")).map_err(RuntimeError::of_task("open the task's root directory"))?;
-    Ok((record, root, user.map_or(Ownership::Archive, |user| Ownership::User(user.uid, user.gid))))
+    Ok((
+        record,
+        root,
+        user.map_or(Ownership::Archive, |user| Ownership::User(user.uid, user.gid)),
+    ))
 }
 
 fn classify_error(record: &TaskRecord, path: &Path, error: &io::Error) -> (CopyFailure, String) {
     let (path, container) = (path.display(), &record.launch.name);
     match error.kind() {
-        io::ErrorKind::NotFound => {
-            (CopyFailure::NotFound, format!("Could not find the file {path} in container {container}"))
-        }
+        io::ErrorKind::NotFound => (
+            CopyFailure::NotFound,
+            format!("Could not find the file {path} in container {container}"),
+        ),
         io::ErrorKind::NotADirectory
         | io::ErrorKind::InvalidInput
         | io::ErrorKind::Unsupported
-        | io::ErrorKind::ReadOnlyFilesystem => {
-            (CopyFailure::Refused, format!("{path} in container {container}: {error}"))
-        }
-        _ => (CopyFailure::Failed, format!("{path} in container {container}: {error}")),
+        | io::ErrorKind::ReadOnlyFilesystem => (
+            CopyFailure::Refused,
+            format!("{path} in container {container}: {error}"),
+        ),
+        _ => (
+            CopyFailure::Failed,
+            format!("{path} in container {container}: {error}"),
+        ),
     }
 }

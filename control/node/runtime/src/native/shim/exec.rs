@@ -36,6 +36,26 @@ pub const EXEC_FAILED: &str = "exec failed: ";
 /// the command from running.
 pub const EXEC_NOT_TRIED: &str = "exec not tried: ";
 
+/// A helper's report that it has not started a command.
+///
+/// The command can exit with any status, so the helper also writes a prefix. Both form a protocol that must not change,
+/// because a running task keeps the helper of the release that started it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotStarted {
+    NodeError,
+    NoSuchProgram,
+}
+
+impl NotStarted {
+    /// Decodes the exit status and output of a helper.
+    pub fn parse(code: i32, output: &str) -> Option<Self> {
+        if code == i32::from(NOT_TRIED) && output.contains(EXEC_NOT_TRIED) {
+            return Some(Self::NodeError);
+        }
+        (code == 127 && output.starts_with(EXEC_FAILED)).then_some(Self::NoSuchProgram)
+    }
+}
+
 /// Maximum number of scans of a task's process list when killing the processes that a health check left behind.
 const KILL_SCANS_MAX: usize = 100;
 
@@ -82,7 +102,11 @@ pub fn task_root(pidfd: &OwnedFd) -> Result<OwnedFd, RuntimeError> {
 
 /// Returns the exit status that a shell would use for a command that failed to start with the error message `reason`.
 fn exit_status(reason: &str) -> u8 {
-    if reason.contains("executable file not found") || reason.contains("no such file") { 127 } else { 126 }
+    if reason.contains("executable file not found") || reason.contains("no such file") {
+        127
+    } else {
+        126
+    }
 }
 
 fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
@@ -106,7 +130,10 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     } else {
         oci::private_null().map_err(io("open /dev/null as standard input for task"))?
     };
-    let streams = command.terminal.is_none().then(|| [stdin, Stdio::inherit(), Stdio::inherit()]);
+    let streams = command
+        .terminal
+        .is_none()
+        .then(|| [stdin, Stdio::inherit(), Stdio::inherit()]);
     let input = io::stdin();
     let cancel = is_probe.then(|| input.as_fd());
     let started = oci::start(&record, dir, Target::Exec(&process), streams, cancel);
@@ -121,9 +148,10 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
         Err(_) if pids_exhausted(&record.cgroup, oci::RUNTIME_THREADS) => return Err(at_limit()),
         // The command failed to start. Return an exit status instead of an error, because the OCI runtime has already
         // written the reason to stderr.
-        Err(RuntimeError::Start(StartFailure { origin: Origin::Task, reason }))
-            if command.terminal.is_none() =>
-        {
+        Err(RuntimeError::Start(StartFailure {
+            origin: Origin::Task,
+            reason,
+        })) if command.terminal.is_none() => {
             return Ok(exit_status(&reason).into());
         }
         result => result?,
@@ -156,9 +184,14 @@ fn kill_session(record: &TaskRecord, leader: Pid) -> Result<(), RuntimeError> {
     let _exited = kill(leader, Signal::SIGKILL);
     let mut killed = std::collections::BTreeSet::new();
     for _ in 0..KILL_SCANS_MAX {
-        let processes = record.cgroup.processes()?.into_iter().map(|pid| Pid::from_raw(pid.cast_signed()));
-        let members: Vec<_> =
-            processes.filter(|pid| getsid(Some(*pid)) == Ok(leader) && killed.insert(*pid)).collect();
+        let processes = record
+            .cgroup
+            .processes()?
+            .into_iter()
+            .map(|pid| Pid::from_raw(pid.cast_signed()));
+        let members: Vec<_> = processes
+            .filter(|pid| getsid(Some(*pid)) == Ok(leader) && killed.insert(*pid))
+            .collect();
         if members.is_empty() {
             break;
         }

@@ -37,8 +37,12 @@ pub fn run(dir: &TaskDir) -> ExitCode {
     // reads the task's state files instead.
     let _daemon_exited = serde_json::to_writer(io::stdout(), &report).map(|()| io::stdout().flush());
     let _closed = File::open("/dev/null").map(dup2_stdout);
-    let Some((pid, streams)) = running else { return ExitCode::FAILURE };
-    let code = streams.relay_until_exit(pid).and_then(|()| reap(pid, WaitOptions::empty()));
+    let Some((pid, streams)) = running else {
+        return ExitCode::FAILURE;
+    };
+    let code = streams
+        .relay_until_exit(pid)
+        .and_then(|()| reap(pid, WaitOptions::empty()));
     let code = code.map_err(RuntimeError::io("supervise task", dir.path()));
     if let Err(error) = code.and_then(|code| dir.write_exit(Exit { code })) {
         tracing::error!(%error, "shim failed");
@@ -74,7 +78,9 @@ fn start_container(record: &TaskRecord, dir: &TaskDir) -> Result<(ProcessIdentit
         part_bytes(options.log_driver.as_ref())?,
     );
     if let Some(mut forwarder) = Forwarder::new(&record.launch, &record.prepared.container_id)? {
-        forwarder.connect().map_err(RuntimeError::of_task("connect to the log driver's socket"))?;
+        forwarder
+            .connect()
+            .map_err(RuntimeError::of_task("connect to the log driver's socket"))?;
         log.forward_to(forwarder);
     }
     let (mut streams, stdio) = Streams::new(options, log).map_err(io("create pipes for task"))?;
@@ -91,7 +97,9 @@ fn start_container(record: &TaskRecord, dir: &TaskDir) -> Result<(ProcessIdentit
     syscalls::set_signals([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP], true)
         .map_err(io("set up signal handling for the shim of task"))?;
     if let Some(terminal) = started.terminal {
-        streams.use_terminal(terminal.into(), options.open_stdin).map_err(io("open the terminal of task"))?;
+        streams
+            .use_terminal(terminal.into(), options.open_stdin)
+            .map_err(io("open the terminal of task"))?;
     }
     oci::wait_for_exec(started.pid).map_err(io("start the main process of task"))?;
     let init = ProcessIdentity::of(started.pid).map_err(io("find the main process of task"))?;
@@ -105,7 +113,10 @@ fn claim(dir: &TaskDir, shim: ProcessIdentity) -> Result<TaskRecord, RuntimeErro
     let removed = || {
         RuntimeError::start(
             Origin::Task,
-            format!("the task's saved settings are missing from {}", dir.path().display()),
+            format!(
+                "the task's saved settings are missing from {}",
+                dir.path().display()
+            ),
         )
     };
     dir.record()?.ok_or_else(removed)?;
@@ -135,7 +146,11 @@ fn write_bundle(record: &TaskRecord, dir: &TaskDir) -> Result<(), RuntimeError> 
     }
     let (root, mounts) = rootfs::mount_all(record, dir, &files)?;
     let terminal = options.tty.then_some(TerminalSize { rows: 0, columns: 0 });
-    let command = ExecCommand { argv, terminal, ..ExecCommand::default() };
+    let command = ExecCommand {
+        argv,
+        terminal,
+        ..ExecCommand::default()
+    };
     let process = bundle::process::process(record, &command, &user::resolve(&root, record, None)?)?;
     crate::state_file::write(
         &dir.file("config.json"),

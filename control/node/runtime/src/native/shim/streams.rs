@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 
-use mesh_core::spec::ContainerOptions;
+use mesh_model::spec::ContainerOptions;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -45,8 +45,14 @@ impl Streams {
     pub fn new(options: &ContainerOptions, log: LogWriter) -> io::Result<(Self, Option<[Stdio; 3]>)> {
         let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
-        let mut streams =
-            Self { outputs: Vec::new(), input: None, terminal: None, log, listener, clients: Vec::new() };
+        let mut streams = Self {
+            outputs: Vec::new(),
+            input: None,
+            terminal: None,
+            log,
+            listener,
+            clients: Vec::new(),
+        };
         if options.tty {
             return Ok((streams, None));
         }
@@ -55,7 +61,11 @@ impl Streams {
             streams.add_output(OwnedFd::from(reader).into(), stream)?;
         }
         streams.input = options.open_stdin.then(|| OwnedFd::from(input.1).into());
-        let stdin = if options.open_stdin { input.0.into() } else { oci::private_null()? };
+        let stdin = if options.open_stdin {
+            input.0.into()
+        } else {
+            oci::private_null()?
+        };
         Ok((streams, Some([stdin, output.1.into(), errors.1.into()])))
     }
 
@@ -122,7 +132,10 @@ impl Streams {
 
     fn serve(&mut self, client: UnixStream) -> io::Result<()> {
         if let Request::Resize(size) = Request::read(&client)? {
-            return self.terminal.as_ref().map_or(Ok(()), |master| terminal::resize(master, size));
+            return self
+                .terminal
+                .as_ref()
+                .map_or(Ok(()), |master| terminal::resize(master, size));
         }
         // Start a thread that copies the client's input to the task's stdin. If stdin is a pipe, move the pipe into the
         // thread, so that the pipe closes when the client's input ends. If stdin is a terminal, duplicate the file
@@ -164,8 +177,10 @@ fn copy(from: &mut UnixStream, to: &mut File) -> io::Result<()> {
 /// The call waits for a slow client, which slows the task down. Once the pidfd `task` shows that the task has exited,
 /// the frame is queued without waiting.
 fn send_frame(client: &UnixStream, frame: &[u8], task: BorrowedFd<'_>) -> bool {
-    let ready =
-        wait(vec![PollFd::new(client.as_fd(), PollFlags::POLLOUT), PollFd::new(task, PollFlags::POLLIN)]);
+    let ready = wait(vec![
+        PollFd::new(client.as_fd(), PollFlags::POLLOUT),
+        PollFd::new(task, PollFlags::POLLIN),
+    ]);
     if ready.is_ok_and(|ready| !ready[0]) {
         let _unchanged = setsockopt(client, sockopt::SndBufForce, &(2 * REMAINING_BYTES_MAX));
     }

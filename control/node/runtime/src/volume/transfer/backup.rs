@@ -1,27 +1,29 @@
-//! Backs up volumes. If containers are using them, the archives are made from a crash-consistent snapshot.
+//! Backs up volumes and directories. If containers are using them, the archives are made from a crash-consistent snapshot.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use mesh_archive::space::{Guard, Guarded, Space};
 use mesh_archive::volume::{Baseline, Snapshot, write_tar};
-use mesh_core::id::TaskId;
-use mesh_core::object::CopyState;
+use mesh_model::id::TaskId;
+use mesh_model::object::CopyState;
 use tokio::runtime::Handle;
 
 use super::NamedVolume;
 use super::restore::STAGING;
-use super::space::{MarginWatch, Space};
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, random_id, remove_dir_all};
 use crate::freezer::{Freeze, Freezer};
 use crate::images::transfer::Sender;
 use crate::task::RunState;
-use crate::volume::{Volume, disk_usage};
+use crate::volume::marks::mark_name;
+use crate::volume::{Marks, Volume, disk_usage};
 
-/// Prefix of the names of snapshot directories, which lie next to the volume's data directory.
+/// Prefix of the names of snapshot directories. They lie in a *home*, which is the parent of a volume's data directory, or
+/// the runtime's workspace for a directory of the node.
 const SNAPSHOT_PREFIX: &str = "_snapshot-";
 
 /// The running containers that use a volume. Each container ID maps to the main process, and to the task if the
@@ -35,13 +37,16 @@ struct SnapshotDir {
 }
 
 impl SnapshotDir {
-    /// Creates a snapshot directory next to `data`. The caller must hold the volume's lock.
-    fn create(data: &Path) -> Result<Self, RuntimeError> {
-        let path = data.with_file_name(format!("{SNAPSHOT_PREFIX}{:.12}", random_id()?));
+    /// Creates a snapshot directory in `home`, whose lock the caller must hold.
+    fn create(home: &Path) -> Result<Self, RuntimeError> {
+        let path = home.join(format!("{SNAPSHOT_PREFIX}{:.12}", random_id()?));
         // The snapshot is in a subdirectory, because its top directory gets the volume's owner and mode.
         create_private_dir(&path.join("data"))?;
         let lock = File::open(&path).and_then(|dir| dir.lock().map(|()| dir));
-        Ok(Self { _lock: lock.map_err(RuntimeError::io("lock", &path))?, path })
+        Ok(Self {
+            _lock: lock.map_err(RuntimeError::io("lock", &path))?,
+            path,
+        })
     }
 
     fn data(&self) -> PathBuf {
@@ -61,14 +66,31 @@ fn remove_snapshot(path: &Path) {
     }
 }
 
-/// Deletes the snapshots that a killed daemon left next to the data directory `data`. Blocking.
-fn remove_abandoned_snapshots(data: &Path) {
-    for entry in fs::read_dir(data.with_file_name("")).into_iter().flatten().flatten() {
+/// Locks `home` until the returned file is closed, and deletes the snapshots that a killed daemon left there. Blocking.
+fn enter(home: &Path) -> Result<File, RuntimeError> {
+    let lock = File::open(home)
+        .and_then(|dir| dir.lock().map(|()| dir))
+        .map_err(RuntimeError::io("lock", home))?;
+    for entry in fs::read_dir(home).into_iter().flatten().flatten() {
         let is_snapshot = entry.file_name().to_string_lossy().starts_with(SNAPSHOT_PREFIX);
         if is_snapshot && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
             remove_snapshot(&entry.path());
         }
     }
+    Ok(lock)
+}
+
+/// Deletes the snapshots of directories that a killed daemon left.
+pub async fn remove_leftover_snapshots(marks: &Marks) -> Result<(), RuntimeError> {
+    let home = marks.workspace();
+    blocking(move || {
+        if home.exists() {
+            enter(&home).map(drop)
+        } else {
+            Ok(())
+        }
+    })
+    .await
 }
 
 /// Deletes the snapshots and the partly restored contents that a killed daemon left next to `volume`.
@@ -76,10 +98,8 @@ pub async fn remove_leftovers(volume: Volume) -> Result<(), RuntimeError> {
     if !volume.spec.is_plain() {
         return Ok(());
     }
-    let lock = NamedVolume::lock(&volume).await?;
     blocking(move || {
-        let _lock = lock;
-        remove_abandoned_snapshots(&volume.mountpoint);
+        let _lock = enter(&volume.mountpoint.with_file_name(""))?;
         remove_dir_all(&volume.mountpoint.with_file_name(STAGING))
     })
     .await
@@ -101,20 +121,22 @@ pub async fn backup(volumes: Vec<(NamedVolume, Sender)>, requires_current: bool)
     let all: Vec<_> = volumes.iter().map(|(volume, _)| volume.clone()).collect();
     let (is_used, mut parts) = (!running(&all).await?.is_empty(), Vec::new());
     for (volume, archive) in volumes {
-        let found = volume.get().await?;
-        if requires_current && found.copy().state != CopyState::Current {
-            return Err(volume.refuse("it is stale or is being moved"));
-        }
-        let lock = NamedVolume::lock(&found).await?;
+        let (data, home) = volume.locate(requires_current).await?;
         let prepare = move |this: &NamedVolume| {
-            let (data, _lock) = (found.mountpoint, lock);
-            remove_abandoned_snapshots(&data);
-            let snapshot = is_used.then(|| SnapshotDir::create(&data)).transpose()?;
-            Ok(Part { volume: this.clone(), data, snapshot, archive })
+            let _lock = enter(&home)?;
+            let snapshot = is_used.then(|| SnapshotDir::create(&home)).transpose()?;
+            Ok(Part {
+                volume: this.clone(),
+                data,
+                snapshot,
+                archive,
+            })
         };
         parts.push(volume.run(prepare).await?);
     }
-    let Some(first) = all.first().cloned() else { return Ok(()) };
+    let Some(first) = all.first().cloned() else {
+        return Ok(());
+    };
     first
         .run(move |first| {
             if is_used {
@@ -127,34 +149,21 @@ pub async fn backup(volumes: Vec<(NamedVolume, Sender)>, requires_current: bool)
 
 impl Part {
     fn write(self) -> Result<(), RuntimeError> {
-        let Self { volume, data, snapshot, mut archive } = self;
+        let Self {
+            volume,
+            data,
+            snapshot,
+            mut archive,
+        } = self;
         let written = match &snapshot {
-            Some(snapshot) => {
-                let margin = MarginWatch::new(&data);
-                write_tar(&snapshot.data(), WatchedWriter { to: &mut archive, margin })
-            }
+            // The guard ends the backup when the disk becomes too full, so that the snapshot makes room for the tasks.
+            Some(snapshot) => Guard::at(&snapshot.path)
+                .and_then(|guard| write_tar(&snapshot.data(), Guarded(&mut archive, &guard))),
             // `write_tar` fails if a task starts meanwhile and changes the volume.
             None => write_tar(&data, &mut archive),
         };
         drop(snapshot);
         written.and_then(|()| archive.finish()).map_err(volume.failed())
-    }
-}
-
-/// A writer that fails when the disk becomes too full, so that the snapshot is deleted before a task runs out of space.
-struct WatchedWriter<'a> {
-    to: &'a mut Sender,
-    margin: MarginWatch,
-}
-
-impl Write for WatchedWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.margin.check()?;
-        self.to.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
     }
 }
 
@@ -170,46 +179,101 @@ async fn running(volumes: &[NamedVolume]) -> Result<Running, RuntimeError> {
 /// Blocking.
 fn take_snapshots(parts: &[Part], volumes: &[NamedVolume]) -> io::Result<()> {
     let size = parts.iter().map(|part| disk_usage(&part.data)).sum();
-    for part in parts {
-        if let Some(shortage) = Space::of(&part.data)?.shortage(size, true) {
+    for snapshot in parts.iter().filter_map(|part| part.snapshot.as_ref()) {
+        if let Err(shortage) = Space::of(&snapshot.path)?.check(size) {
             return Err(io::Error::other(format!(
                 "there is no space for a snapshot: {shortage}; free some space, or stop the volume's tasks first"
             )));
         }
     }
     let mut snapshots = Vec::new();
-    for Part { data, snapshot, archive, .. } in parts {
-        let Some(copy) = snapshot.as_ref().map(SnapshotDir::data) else { continue };
-        let margin = MarginWatch::new(data);
+    for Part {
+        data,
+        snapshot,
+        archive,
+        ..
+    } in parts
+    {
+        let Some(copy) = snapshot.as_ref().map(SnapshotDir::data) else {
+            continue;
+        };
+        let guard = Guard::at(&copy)?;
         let check = move || {
             if archive.is_closed() {
                 Err(io::Error::other("the backup was cancelled"))
             } else {
-                margin.check()
+                guard.take(0)
             }
         };
-        snapshots
-            .push((Snapshot::new(data, &copy).update(Baseline::establish(data).as_ref(), &check)?, check));
+        snapshots.push((
+            Snapshot::new(data, &copy).update(Baseline::establish(data).as_ref(), &check)?,
+            check,
+        ));
     }
 
-    let running = || Handle::current().block_on(running(volumes)).map_err(io::Error::other);
+    let running = || {
+        Handle::current()
+            .block_on(running(volumes))
+            .map_err(io::Error::other)
+    };
     let frozen = running()?;
-    let freezers = frozen.iter().map(|(container, (pid, _))| Freezer::of(container, *pid));
+    let freezers = frozen
+        .iter()
+        .map(|(container, (pid, _))| Freezer::of(container, *pid));
     let tasks = frozen.values().filter_map(|(_, task)| *task).collect();
     let freeze = Freeze::start(freezers.collect::<io::Result<_>>()?, tasks)?;
     for (snapshot, check) in snapshots {
         snapshot.update(None, &|| check().and_then(|()| freeze.check_deadline()))?;
     }
-    if running()?.iter().any(|(container, process)| frozen.get(container) != Some(process)) {
-        return Err(io::Error::other("a container started during the backup; try again"));
+    if running()?
+        .iter()
+        .any(|(container, process)| frozen.get(container) != Some(process))
+    {
+        return Err(io::Error::other(
+            "a container started during the backup; try again",
+        ));
     }
     freeze.finish()
 }
 
 impl NamedVolume {
+    /// Returns the directory with the data, and the home of its snapshots. Fails if there is no data to save.
+    pub async fn locate(&self, requires_current: bool) -> Result<(PathBuf, PathBuf), RuntimeError> {
+        let Some(directory) = self.directory().await? else {
+            let volume = self.get().await?;
+            if requires_current && volume.copy().state != CopyState::Current {
+                return Err(self.refuse("it is stale or is being moved"));
+            }
+            return Ok((volume.mountpoint.clone(), volume.mountpoint.with_file_name("")));
+        };
+        self.run(move |this| {
+            let marks = this.volumes.marks();
+            if marks.get(&mark_name(&this.name)).is_some() {
+                return Err(this.refuse("its restore has not finished"));
+            }
+            create_private_dir(&marks.workspace())?;
+            let data = directory.canonicalize().map_err(this.failed())?;
+            let home = marks.workspace().canonicalize().map_err(this.failed())?;
+            if home.starts_with(&data) {
+                return Err(this.refuse("it contains mesh's own data; set the service label mesh.backup=off"));
+            }
+            Ok((data, home))
+        })
+        .await
+    }
+
     async fn running(&self) -> Result<Running, RuntimeError> {
-        let (users, tasks, mut running) =
-            (self.get().await?.users, self.runtime.list().await, Running::new());
+        let users = match self.directory().await? {
+            Some(path) => self
+                .directory_users(&path)
+                .await
+                .into_iter()
+                .map(|it| it.prepared.container_id)
+                .collect(),
+            None => self.get().await?.users,
+        };
+        let tasks = self.runtime.list().await;
+        let mut running = Running::new();
         for container in users {
             let task = tasks.iter().find(|task| task.prepared.container_id == container);
             let pid = match task.map(|task| &task.state) {
@@ -225,7 +289,7 @@ impl NamedVolume {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::time::Timestamp;
+    use mesh_model::time::Timestamp;
 
     use super::*;
     use crate::volume::VolumeSpec;
@@ -237,11 +301,18 @@ mod tests {
         for path in &paths {
             fs::create_dir_all(path.join("files")).unwrap();
         }
-        let (mountpoint, in_use) = (paths[0].clone(), SnapshotDir::create(&paths[0]).unwrap());
+        let mountpoint = paths[0].clone();
+        let in_use = SnapshotDir::create(dir.path()).unwrap();
         let (spec, created_at) = (VolumeSpec::default(), Timestamp::ZERO);
-        remove_leftovers(Volume { spec, created_at, mountpoint, users: Vec::new(), stamp: None })
-            .await
-            .unwrap();
+        remove_leftovers(Volume {
+            spec,
+            created_at,
+            mountpoint,
+            users: Vec::new(),
+            stamp: None,
+        })
+        .await
+        .unwrap();
         assert_eq!(paths.map(|path| path.exists()), [true, false, false]);
         assert!(in_use.data().exists());
     }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_archive::volume::Digests;
+use parking_lot::Mutex;
 
 use super::MoveId;
-use crate::mutex::locked;
 
 /// Age at which digests are discarded, in case this node was not notified of the end of their move.
 const LIFETIME: Duration = Duration::from_hours(24);
@@ -31,20 +31,35 @@ pub struct Pass {
 impl Pass {
     /// Begins a pass for the data directory `data`, and reuses the digests of the previous pass.
     pub fn begin(data: &Path, receiving: Option<MoveId>) -> Self {
-        let earlier = locked(&KEPT).remove(data).filter(|earlier| earlier.receiving == receiving);
-        let (is_repeated, digests) = (earlier.is_some(), earlier.map(|it| it.digests).unwrap_or_default());
-        Self { digests, is_repeated, receiving, ended: Instant::now() }
+        let earlier = KEPT
+            .lock()
+            .remove(data)
+            .filter(|earlier| earlier.receiving == receiving);
+        let is_repeated = earlier.is_some();
+        let digests = earlier.map(|it| it.digests).unwrap_or_default();
+        Self {
+            digests,
+            is_repeated,
+            receiving,
+            ended: Instant::now(),
+        }
     }
 
     /// Keeps the digests of this pass, which must have succeeded, for the next pass.
     pub fn keep(self, data: &Path) {
-        let mut kept = locked(&KEPT);
+        let mut kept = KEPT.lock();
         kept.retain(|_, pass| pass.ended.elapsed() < LIFETIME);
-        kept.insert(data.to_owned(), Self { ended: Instant::now(), ..self });
+        kept.insert(
+            data.to_owned(),
+            Self {
+                ended: Instant::now(),
+                ..self
+            },
+        );
     }
 
     /// Frees the digests of the data directory `data`.
     pub fn forget(data: &Path) {
-        locked(&KEPT).remove(data);
+        KEPT.lock().remove(data);
     }
 }

@@ -1,11 +1,13 @@
 //! Restores a volume from a tar archive, and keeps the old contents as a stale volume.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use mesh_archive::space::{Guard, Guarded, Shortage};
 use mesh_archive::volume::read_tar;
-use mesh_core::spec::Labels;
+use mesh_model::spec::Labels;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::NamedVolume;
@@ -13,6 +15,7 @@ use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::remove_dir_all;
 use crate::images::transfer::Receiver;
+use crate::task::ExistingTask;
 use crate::volume::marks::Mark;
 use crate::volume::{Volume, VolumeSpec};
 
@@ -43,10 +46,16 @@ impl NamedVolume {
         labels: Labels,
         overwrite: bool,
     ) -> Result<Restored, RuntimeError> {
+        if let Some(directory) = self.directory().await? {
+            return self.restore_directory(directory, archive, overwrite).await;
+        }
         let existed = self.find().await?.is_some();
         let volume = self.get_or_create(labels).await?;
         self.check_replaceable(overwrite).await?;
-        let (_lock, staging) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name(STAGING));
+        let (_lock, staging) = (
+            Self::lock(&volume).await?,
+            volume.mountpoint.with_file_name(STAGING),
+        );
         let replaced = self.replace(archive, &staging, &volume, overwrite).await;
         let stopped = match replaced {
             Ok(restored) => self.stop_users(&volume, restored).await,
@@ -75,7 +84,10 @@ impl NamedVolume {
     }
 
     fn has_data(&self, volume: &Volume) -> Result<bool, RuntimeError> {
-        Ok(fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some())
+        Ok(fs::read_dir(&volume.mountpoint)
+            .map_err(self.failed())?
+            .next()
+            .is_some())
     }
 
     /// Extracts and verifies the archive, and exchanges it with the volume's contents. After a failure, the volume is
@@ -95,8 +107,10 @@ impl NamedVolume {
         };
         // Check again, because a task may have written to the volume during the upload.
         if !self.check_replaceable(overwrite).await? {
-            return exchange(staging, &volume.mountpoint)
-                .map(|()| Restored { has_digest, ..Restored::default() });
+            return exchange(staging, &volume.mountpoint).map(|()| Restored {
+                has_digest,
+                ..Restored::default()
+            });
         }
         // Pass the new contents through the stale volume. The old contents then belong to a volume at all times.
         let Volume { spec, mountpoint, .. } = self.create_stale_volume().await?;
@@ -105,7 +119,11 @@ impl NamedVolume {
         if exchanged.is_err() {
             drop(self.volumes.remove(&spec.name).await);
         }
-        exchanged.map(|()| Restored { has_digest, previous: Some(spec.name), stopped: Vec::new() })
+        exchanged.map(|()| Restored {
+            has_digest,
+            previous: Some(spec.name),
+            stopped: Vec::new(),
+        })
     }
 
     fn extract(&self, archive: Receiver, staging: &Path) -> Result<bool, RuntimeError> {
@@ -113,13 +131,20 @@ impl NamedVolume {
         let extract = || {
             fs::create_dir(staging)?;
             fs::set_permissions(staging, fs::Permissions::from_mode(0o755))?;
-            read_tar(staging, archive)
+            read_tar(staging, Guarded(archive, &Guard::at(staging)?))
         };
-        extract().map_err(|error| {
-            self.refuse(format!(
-                "cannot extract the input, which must be an uncompressed tar archive: {error}"
-            ))
-        })
+        extract().map_err(|error| self.extraction_failed(&error))
+    }
+
+    pub(super) fn extraction_failed(&self, error: &io::Error) -> RuntimeError {
+        if Shortage::has_caused(error) {
+            return self.refuse(format!(
+                "the archive does not fit, so nothing was changed: {error}"
+            ));
+        }
+        self.refuse(format!(
+            "cannot extract the input, which must be an uncompressed tar archive: {error}"
+        ))
     }
 
     /// Moves the contents of a superseded `copy` into a new stale volume. They may have writes that no other copy has, so a
@@ -129,22 +154,46 @@ impl NamedVolume {
             return Ok(());
         }
         let kept = self.create_stale_volume().await?;
-        tracing::info!(volume = self.name, kept = kept.spec.name, "keeping the data of a superseded copy");
-        renameat_with(CWD, &copy.mountpoint, CWD, &kept.mountpoint, RenameFlags::EXCHANGE)
-            .map_err(|error| self.refuse(error.to_string()))
+        tracing::info!(
+            volume = self.name,
+            kept = kept.spec.name,
+            "keeping the data of a superseded copy"
+        );
+        renameat_with(
+            CWD,
+            &copy.mountpoint,
+            CWD,
+            &kept.mountpoint,
+            RenameFlags::EXCHANGE,
+        )
+        .map_err(|error| self.refuse(error.to_string()))
     }
 
     /// Creates an empty stale volume with the name `NAME.before-restore-TIME`.
-    async fn create_stale_volume(&self) -> Result<Volume, RuntimeError> {
+    pub(super) async fn create_stale_volume(&self) -> Result<Volume, RuntimeError> {
         let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
-        let (taken, base) = (self.volumes.list().await?, format!("{:.180}.before-restore-{time}", self.name));
+        let is_invalid = |it: char| !it.is_ascii_alphanumeric() && !"_.-".contains(it);
+        let kind = if self.name.starts_with('/') {
+            "directory"
+        } else {
+            ""
+        };
+        let base = format!(
+            "{kind}{:.180}.before-restore-{time}",
+            self.name.replace(is_invalid, "-")
+        );
+        let taken = self.volumes.list().await?;
         let (mut name, mut number) = (base.clone(), 1);
         while taken.iter().any(|volume| volume.spec.name == name) {
             number += 1;
             name = format!("{base}-{number}");
         }
-        let spec = VolumeSpec { name: name.clone(), ..VolumeSpec::default() };
-        self.run(move |this| this.volumes.marks().set(&name, &Mark::default())).await?;
+        let spec = VolumeSpec {
+            name: name.clone(),
+            ..VolumeSpec::default()
+        };
+        self.run(move |this| this.volumes.marks().set(&name, &Mark::default()))
+            .await?;
         self.volumes.create(spec).await
     }
 
@@ -152,20 +201,35 @@ impl NamedVolume {
     async fn stop_users(&self, volume: &Volume, mut restored: Restored) -> Result<Restored, RuntimeError> {
         let parent = volume.mountpoint.with_file_name("");
         let persist = move |this: &Self| {
-            File::open(parent).and_then(|dir| dir.sync_all()).map_err(this.failed())?;
+            File::open(parent)
+                .and_then(|dir| dir.sync_all())
+                .map_err(this.failed())?;
             this.volumes.marks().clear(&this.name)
         };
-        // Stop all tasks even after an error.
-        let mut outcome = self.run(persist).await;
-        for task in self.users(volume).await? {
+        let persisted = self.run(persist).await;
+        let outcome = persisted.and(self.stop_tasks(self.users(volume).await?, &mut restored).await);
+        let old = restored
+            .previous
+            .as_ref()
+            .map(|name| format!(" and the old data is in volume {name}"));
+        let replaced = format!("the contents were replaced{}", old.unwrap_or_default());
+        outcome.map_err(|error| self.refuse(format!("{replaced}, but a later step failed: {error}")))?;
+        Ok(restored)
+    }
+
+    /// Stops all `tasks` even after an error, and lists them in `restored`.
+    pub(super) async fn stop_tasks(
+        &self,
+        tasks: Vec<ExistingTask>,
+        restored: &mut Restored,
+    ) -> Result<(), RuntimeError> {
+        let mut outcome = Ok(());
+        for task in tasks {
             self.runtime.announce_interruption(&task.launch.id).await;
             let result = self.runtime.stop(&task.launch.id).await;
             outcome = outcome.and(result.map(drop));
             restored.stopped.push(task.launch.name);
         }
-        let old = restored.previous.as_ref().map(|name| format!(" and the old data is in volume {name}"));
-        let replaced = format!("the contents were replaced{}", old.unwrap_or_default());
-        outcome.map_err(|error| self.refuse(format!("{replaced}, but a later step failed: {error}")))?;
-        Ok(restored)
+        outcome
     }
 }

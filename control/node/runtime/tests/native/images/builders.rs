@@ -58,8 +58,16 @@ const LIST: &str = "busybox find app state | busybox sort | busybox xargs busybo
 fn shell(dir: &Path, script: &str) -> String {
     let script = format!("mount -t tmpfs tmpfs /var/lib\n{script}");
     let mut command = Command::new("unshare");
-    let output = command.args(["--mount", "sh", "-ec", &script]).current_dir(dir).output().expect("unshare");
-    assert!(output.status.success(), "{script}\n{}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .args(["--mount", "sh", "-ec", &script])
+        .current_dir(dir)
+        .output()
+        .expect("unshare");
+    assert!(
+        output.status.success(),
+        "{script}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
@@ -70,8 +78,14 @@ fn build(script: &str) -> (Vec<u8>, String) {
     shell(dir.path(), CONTEXT);
     shell(dir.path(), script);
     let expected = shell(&dir.path().join("rootfs"), LIST);
-    assert!(expected.ends_with("one\nnew\nnew\n") && !expected.contains("deleted"), "{expected}");
-    (fs::read(dir.path().join("image.tar")).expect("image.tar"), expected)
+    assert!(
+        expected.ends_with("one\nnew\nnew\n") && !expected.contains("deleted"),
+        "{expected}"
+    );
+    (
+        fs::read(dir.path().join("image.tar")).expect("image.tar"),
+        expected,
+    )
 }
 
 /// Starts a task from the image in `archive` and lists the task's files with [`LIST`]. Asserts that the listing equals
@@ -80,14 +94,25 @@ fn run((archive, expected): (Vec<u8>, String)) {
     on_node(async |node| {
         let images = NativeImages::new(node.config.clone());
         let id = images.load(stream_archive(archive)).await.expect("load")[0].id;
-        let layers = images.inspect(&id.to_string()).await.expect("inspect").summary.layers;
-        assert!(layers.iter().collect::<BTreeSet<_>>().len() < layers.len(), "no layer is repeated");
+        let layers = images
+            .inspect(&id.to_string())
+            .await
+            .expect("inspect")
+            .summary
+            .layers;
+        assert!(
+            layers.iter().collect::<BTreeSet<_>>().len() < layers.len(),
+            "no layer is repeated"
+        );
 
         let (runtime, mut launch) = (node.open().await, launch(45));
         launch.image = format!("built@{id}");
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
-        assert_eq!(exec(&runtime, launch.id, &["sh", "-c", LIST]).await, (0, expected));
+        assert_eq!(
+            exec(&runtime, launch.id, &["sh", "-c", LIST]).await,
+            (0, expected)
+        );
         runtime.remove(&launch.id).await.expect("remove");
     });
 }

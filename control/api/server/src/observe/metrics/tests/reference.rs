@@ -15,7 +15,10 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 
 /// The description of each metric label.
 const LABELS: [(&str, &str); 31] = [
-    ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
+    (
+        "action",
+        "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode.",
+    ),
     (
         "answer",
         "The handling of the query. `kernel`: answered by the eBPF programs. `own`: answered by the DNS server from \
@@ -32,22 +35,46 @@ const LABELS: [(&str, &str); 31] = [
         "class",
         "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
     ),
-    ("direction", "`sent` for bytes from the caller, and `received` for bytes from the target."),
-    ("enforcer", "`dataplane` for packets and DNS queries, and `gateway` for requests to routes."),
+    (
+        "direction",
+        "`sent` for bytes from the caller, and `received` for bytes from the target.",
+    ),
+    (
+        "enforcer",
+        "`dataplane` for packets and DNS queries, and `gateway` for requests to routes.",
+    ),
     ("host", "The host of an HTTPS route."),
-    ("kind", "`vip` for virtual IPs, and `published` for published ports."),
-    ("label", "The service label whose rules were violated, such as `mesh.allow`."),
+    (
+        "kind",
+        "`vip` for virtual IPs, and `published` for published ports.",
+    ),
+    (
+        "label",
+        "The service label whose rules were violated, such as `mesh.allow`.",
+    ),
     ("le", "The upper bound of a histogram bucket."),
-    ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
-    ("method", "The HTTP method or gRPC method of proxied requests, or `other`."),
+    (
+        "location",
+        "`local` for tasks on this node, and `remote` for tasks on other nodes.",
+    ),
+    (
+        "method",
+        "The HTTP method or gRPC method of proxied requests, or `other`.",
+    ),
     ("node_id", "The ID of this node."),
-    ("owner", "A client, task, service, user, node or volume, as `meshctl doctor` names it."),
+    (
+        "owner",
+        "A client, task, service, user, node or volume, as `meshctl doctor` names it.",
+    ),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
     (
         "port",
         "The target's own port. It is 0 for `(other)`, and for a DNS name that the caller may not resolve.",
     ),
-    ("problem", "The [kind of a problem](problems.md), such as `node-down`."),
+    (
+        "problem",
+        "The [kind of a problem](problems.md), such as `node-down`.",
+    ),
     ("protocol", "`tcp` or `udp`."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
     (
@@ -58,11 +85,17 @@ const LABELS: [(&str, &str); 31] = [
         "result",
         "`opened`, `refused`, `unanswered`, `denied` or `held`. See [Service map](../guides/service-map.md#what-is-counted).",
     ),
-    ("service", "The name of a service. A service has no sample while its value is zero."),
+    (
+        "service",
+        "The name of a service. A service has no sample while its value is zero.",
+    ),
     ("severity", "`critical`, `warning` or `advice`."),
     ("state", "The state of a task or a node."),
     ("status", "A gRPC status, such as `OK` or `UNAVAILABLE`."),
-    ("subject", "The object that has a problem, such as `node n2` or `service shop_db`."),
+    (
+        "subject",
+        "The object that has a problem, such as `node n2` or `service shop_db`.",
+    ),
     ("swarm_id", "The ID of the cluster."),
     (
         "table",
@@ -73,7 +106,10 @@ const LABELS: [(&str, &str); 31] = [
         "target",
         "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
-    ("task", "A task that has received proxied requests from this node in the last 5 minutes."),
+    (
+        "task",
+        "A task that has received proxied requests from this node in the last 5 minutes.",
+    ),
     ("version", "The version of meshd."),
 ];
 
@@ -84,9 +120,19 @@ const LISTED_LABEL: &str = "state";
 /// Formats the label names of a metric family for the reference page. Panics if a label is missing from [`LABELS`].
 fn labels(family: &Family) -> String {
     let mut labels: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let sets = family.samples.keys().filter_map(|series| series.strip_suffix('}')?.split_once('{'));
-    for (name, value) in sets.flat_map(|(_, set)| set.split(',')).filter_map(|pair| pair.split_once('=')) {
-        assert!(LABELS.iter().any(|(known, _)| *known == name), "describe the label {name} in {}", file!());
+    let sets = family
+        .samples
+        .keys()
+        .filter_map(|series| series.strip_suffix('}')?.split_once('{'));
+    for (name, value) in sets
+        .flat_map(|(_, set)| set.split(','))
+        .filter_map(|pair| pair.split_once('='))
+    {
+        assert!(
+            LABELS.iter().any(|(known, _)| *known == name),
+            "describe the label {name} in {}",
+            file!()
+        );
         labels.entry(name).or_default().push(value.replace('"', ""));
     }
     let labels = labels.into_iter().map(|(name, values)| match name {
@@ -101,11 +147,19 @@ fn metrics_reference_page_is_current() {
     let sections = [
         (
             "## Node metrics\n\nEvery node exports these. The certificate's expiry time and the IDs need a cluster.",
-            Metrics { node: full_metrics().node, ..Metrics::default() },
+            Metrics {
+                node: full_metrics().node,
+                ..Metrics::default()
+            },
         ),
         (
             "## Dataplane and DNS metrics\n\nEvery node that is in a cluster exports these.",
-            Metrics { raft: None, cluster: None, check: None, ..full_metrics() },
+            Metrics {
+                raft: None,
+                cluster: None,
+                check: None,
+                ..full_metrics()
+            },
         ),
         (
             "## Manager metrics\n\nEvery manager exports these, from its own copy of the cluster state.",
@@ -114,8 +168,9 @@ fn metrics_reference_page_is_current() {
     ];
     let (mut blocks, mut listed) = (vec![INTRODUCTION.to_owned()], BTreeSet::new());
     for (introduction, metrics) in sections {
-        let families =
-            read(&metrics.into_text()).into_iter().filter(|(_, family)| !family.samples.is_empty());
+        let families = read(&metrics.into_text())
+            .into_iter()
+            .filter(|(_, family)| !family.samples.is_empty());
         let families = families.filter(|(name, _)| listed.insert(name.clone()));
         let rows = families.map(|(name, it)| [format!("`{name}`"), it.kind.clone(), labels(&it), it.help]);
         blocks.extend([
@@ -129,12 +184,20 @@ fn metrics_reference_page_is_current() {
         .replace("{subject}", "task")
         .split('"')
     {
-        let is_metric = ["mesh_", "swarm_", "process_"].iter().any(|prefix| name.starts_with(prefix));
+        let is_metric = ["mesh_", "swarm_", "process_"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix));
         let is_listed = listed.contains(name) || listed.contains(&format!("{name}_total"));
         let is_label = LABELS.iter().any(|(label, _)| *label == name);
-        assert!(!is_metric || is_listed || is_label, "`full_metrics` must produce the metric {name}");
+        assert!(
+            !is_metric || is_listed || is_label,
+            "`full_metrics` must produce the metric {name}"
+        );
     }
     let labels = LABELS.map(|(name, description)| [format!("`{name}`"), description.to_owned()]);
-    blocks.extend(["## Labels".to_owned(), page::table(["Label", "Description"], labels)]);
+    blocks.extend([
+        "## Labels".to_owned(),
+        page::table(["Label", "Description"], labels),
+    ]);
     page::check("metrics.md", "Metrics", &blocks);
 }

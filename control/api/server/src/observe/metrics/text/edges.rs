@@ -22,7 +22,11 @@ fn seconds(micros: u64) -> f64 {
 
 /// Returns `task`, `method` or `edge`.
 fn subject_of(edge: &Edge) -> &'static str {
-    if matches!(edge.target, Party::Task(_) | Party::Method(_)) { edge.target.kind() } else { "edge" }
+    if matches!(edge.target, Party::Task(_) | Party::Method(_)) {
+        edge.target.kind()
+    } else {
+        "edge"
+    }
 }
 
 pub(super) fn write(to: &mut Families<'_>, totals: &[(Edge, Counts)]) -> fmt::Result {
@@ -32,7 +36,11 @@ pub(super) fn write(to: &mut Families<'_>, totals: &[(Edge, Counts)]) -> fmt::Re
         let help = format!(
             "Number of {subject}s of the service map without series. A node exports at most {limit}."
         );
-        to.one(&format!("mesh_{subject}s_omitted"), &help, &ConstGauge::new(all.count() as u64))?;
+        to.one(
+            &format!("mesh_{subject}s_omitted"),
+            &help,
+            &ConstGauge::new(all.count() as u64),
+        )?;
         if subject == "edge" {
             write_connections(to, &listed)?;
         }
@@ -53,9 +61,14 @@ fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'stati
             ("port", edge.port.to_string()),
             ("protocol", edge.protocol().to_owned()),
         ],
-        part => vec![("target", edge.caller.to_string()), (part, edge.target.to_string())],
+        part => vec![
+            ("target", edge.caller.to_string()),
+            (part, edge.target.to_string()),
+        ],
     };
-    own.into_iter().chain(extra.map(|(name, value)| (name, value.to_owned()))).collect()
+    own.into_iter()
+        .chain(extra.map(|(name, value)| (name, value.to_owned())))
+        .collect()
 }
 
 /// Writes a counter family. For each edge, `values` returns `N` series, each as an optional extra label and a value.
@@ -73,8 +86,10 @@ fn write_edge_counters<const N: usize>(
 
 /// Omits the series that do not apply to an edge, such as TCP resets for UDP.
 fn write_connections(to: &mut Families<'_>, edges: &[&(Edge, Counts)]) -> fmt::Result {
-    let metric =
-        ("mesh_edge_connections", "Number of connection attempts and UDP flows on an edge, by result.");
+    let metric = (
+        "mesh_edge_connections",
+        "Number of connection attempts and UDP flows on an edge, by result.",
+    );
     write_edge_counters(to, metric, edges, |it| {
         [
             ("opened", it.opened),
@@ -85,21 +100,38 @@ fn write_connections(to: &mut Families<'_>, edges: &[&(Edge, Counts)]) -> fmt::R
         ]
         .map(|(result, count)| (Some(("result", result)), count))
     })?;
-    let tcp: Vec<_> = edges.iter().copied().filter(|(edge, _)| edge.protocol() == "tcp").collect();
-    let metric =
-        ("mesh_edge_resets", "Number of established connections that the target of an edge has reset.");
+    let tcp: Vec<_> = edges
+        .iter()
+        .copied()
+        .filter(|(edge, _)| edge.protocol() == "tcp")
+        .collect();
+    let metric = (
+        "mesh_edge_resets",
+        "Number of established connections that the target of an edge has reset.",
+    );
     write_edge_counters(to, metric, &tcp, |it| [(None, it.reset)])?;
     let help = "Total duration of the TCP handshakes of an edge's opened connections, in seconds.";
-    let handshakes = tcp
-        .iter()
-        .map(|(edge, it)| (edge_labels(edge, None), ConstCounter::new(seconds(it.handshake_micros))));
+    let handshakes = tcp.iter().map(|(edge, it)| {
+        (
+            edge_labels(edge, None),
+            ConstCounter::new(seconds(it.handshake_micros)),
+        )
+    });
     to.family("mesh_edge_handshake_seconds", help, handshakes)?;
-    let metric = ("mesh_edge_bytes", "Number of payload bytes on an edge, including retransmissions.");
+    let metric = (
+        "mesh_edge_bytes",
+        "Number of payload bytes on an edge, including retransmissions.",
+    );
     write_edge_counters(to, metric, edges, |it| {
-        [(Some(("direction", "sent")), it.sent), (Some(("direction", "received")), it.received)]
+        [
+            (Some(("direction", "sent")), it.sent),
+            (Some(("direction", "received")), it.received),
+        ]
     })?;
-    let metric =
-        ("mesh_edge_retransmissions", "Number of retransmitted or reordered TCP segments on an edge.");
+    let metric = (
+        "mesh_edge_retransmissions",
+        "Number of retransmitted or reordered TCP segments on an edge.",
+    );
     write_edge_counters(to, metric, &tcp, |it| [(None, it.retransmitted)])
 }
 
@@ -120,9 +152,19 @@ fn write_requests(to: &mut Families<'_>, subject: &str, edges: &[&(Edge, Counts)
     let help = "Time from a measured request to the first byte of its response, in seconds.";
     let name = format!("mesh_{subject}_response_seconds");
     let mut family = to.0.encode_descriptor(&name, help, None, MetricType::Histogram)?;
-    for (edge, Counts { latency, latency_micros, .. }) in edges {
+    for (
+        edge,
+        Counts {
+            latency,
+            latency_micros,
+            ..
+        },
+    ) in edges
+    {
         // The bucket bounds are the powers of two from 256 µs to 17 s. The encoder expects non-cumulative counts.
-        let bounds = (8..=24).map(|power| (seconds(1 << power), 1 << power)).chain([(f64::MAX, u64::MAX)]);
+        let bounds = (8..=24)
+            .map(|power| (seconds(1 << power), 1 << power))
+            .chain([(f64::MAX, u64::MAX)]);
         let mut below = 0;
         let bucket = |(bound, micros)| {
             let previous = std::mem::replace(&mut below, latency.count_below(micros));
@@ -139,12 +181,23 @@ fn write_requests(to: &mut Families<'_>, subject: &str, edges: &[&(Edge, Counts)
 fn write_proxied(to: &mut Families<'_>, subject: &str, edges: &[&(Edge, Counts)]) -> fmt::Result {
     let calls = edges.iter().flat_map(|(edge, counts)| {
         counts.grpc.iter().map(|(status, count)| {
-            (edge_labels(edge, Some(("status", status.name()))), ConstCounter::new(*count))
+            (
+                edge_labels(edge, Some(("status", status.name()))),
+                ConstCounter::new(*count),
+            )
         })
     });
-    to.family(&format!("mesh_{subject}_grpc_calls"), "Number of proxied gRPC calls, by status.", calls)?;
+    to.family(
+        &format!("mesh_{subject}_grpc_calls"),
+        "Number of proxied gRPC calls, by status.",
+        calls,
+    )?;
     let help = "Number of further attempts that a proxy has made after failed attempts.";
-    write_edge_counters(to, (&format!("mesh_{subject}_retries"), help), edges, |it| [(None, it.retries)])?;
+    write_edge_counters(to, (&format!("mesh_{subject}_retries"), help), edges, |it| {
+        [(None, it.retries)]
+    })?;
     let help = "Number of times that a proxy has ejected a failing task.";
-    write_edge_counters(to, (&format!("mesh_{subject}_ejections"), help), edges, |it| [(None, it.ejections)])
+    write_edge_counters(to, (&format!("mesh_{subject}_ejections"), help), edges, |it| {
+        [(None, it.ejections)]
+    })
 }

@@ -17,10 +17,21 @@ fn request_proxy_table_follows_tasks_aliases_and_label() {
         incremental.check(set, facts);
         let view = incremental.network.as_ref().unwrap();
         let steered = view.state.vips.iter().filter(|it| it.proxied.is_some());
-        assert!(steered.map(|it| it.vni).eq(view.frontends.keys().map(|key| key.0)));
+        assert!(
+            steered
+                .map(|it| it.vni)
+                .eq(view.frontends.keys().map(|key| key.0))
+        );
         assert!(view.frontends.len() <= 1, "the ingress network is not proxied");
         let aliases = ProxyAliases {
-            callers: [(102, CallerAliases { inbound: alias(1), outbound: alias(2) })].into(),
+            callers: [(
+                102,
+                CallerAliases {
+                    inbound: alias(1),
+                    outbound: alias(2),
+                },
+            )]
+            .into(),
             frontends: view.frontends.keys().map(|key| (*key, alias(frontend))).collect(),
         };
         assert!(result.update(view, aliases.clone()) && !result.update(view, aliases));

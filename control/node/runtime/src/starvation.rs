@@ -1,0 +1,88 @@
+//! Detects that the node's tasks are starved of CPU or memory.
+//!
+//! [`Starvation::monitor`] samples the machine, and the pure `detector` judges the samples. The health checks ask for an
+//! [excuse](Starvation::excuse) when they time out, and `meshctl status` lists the [shortage](Starvation::shortage)
+//! (`control/daemon/src/daemon/report.rs`).
+
+mod counters;
+mod detector;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_model::id::TaskId;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use self::counters::MachineCounters;
+pub use self::counters::{Stalls, TaskCounters};
+use self::detector::{Detector, Sample};
+use crate::Runtime;
+
+/// Time between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A resource of which a node can be starved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource {
+    Cpu,
+    Memory,
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cpu => "CPU",
+            Self::Memory => "memory",
+        })
+    }
+}
+
+/// A node's lack of a resource.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shortage {
+    pub resource: Resource,
+    /// The name of the task that uses the most of the resource. `None` if all tasks together use little of it.
+    pub main_user: Option<String>,
+}
+
+/// The starvation of one node. Clones share the state. Without a [monitor](Self::monitor), the node is never starved.
+#[derive(Debug, Clone, Default)]
+pub struct Starvation(Arc<Mutex<Detector>>);
+
+impl Starvation {
+    /// Samples the machine, and the tasks of `runtime` while the machine is saturated. Never returns.
+    pub async fn monitor(self, runtime: Arc<dyn Runtime>) {
+        let start = Instant::now();
+        let mut previous: Option<Sample> = None;
+        loop {
+            // If `/proc` cannot be read, the zeros make the machine count as not saturated.
+            let machine = spawn_blocking(MachineCounters::read).await.ok().flatten();
+            let mut sample = Sample {
+                at: start.elapsed(),
+                machine: machine.unwrap_or_default(),
+                tasks: None,
+            };
+            if let Some(previous) = &previous {
+                if self.0.lock().needs_tasks(previous, &sample) {
+                    sample.tasks = Some(runtime.counters().await);
+                }
+                self.0.lock().observe(previous, &sample);
+            }
+            previous = Some(sample);
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Returns the resource that `task` lacks through no fault of its own. Call this when its health check has timed out.
+    pub fn excuse(&self, task: TaskId) -> Option<Resource> {
+        self.0.lock().excuse(task)
+    }
+
+    /// Returns the node's shortage, once it has lasted or has made a health check time out.
+    pub fn shortage(&self) -> Option<Shortage> {
+        self.0.lock().shortage().cloned()
+    }
+}

@@ -1,0 +1,263 @@
+//! The volume calls of the `Node` gRPC service. They connect gRPC streams to [`NamedVolume`].
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
+
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use mesh_model::object::CopyState;
+use mesh_rpc::envelope::open;
+use mesh_rpc::proto::{RestoredVolume, VolumeInfo, VolumeList, VolumeMessage, VolumeRequest};
+use mesh_runtime::error::RuntimeError;
+use mesh_runtime::images::transfer::{Receiver, channel};
+use mesh_runtime::volume::transfer::{self, MoveId, NamedVolume, Restored};
+use mesh_runtime::volume::{Volume, VolumeSpec};
+use tonic::{Status, Streaming};
+
+use crate::uploads::chunks;
+use crate::wire::{Messages, expect_message};
+use crate::{NodeService, ServiceError, detach};
+
+fn volume(node: &NodeService, request: &VolumeRequest) -> Result<NamedVolume, ServiceError> {
+    let name = request
+        .volume
+        .as_ref()
+        .map(|volume| volume.name.clone())
+        .unwrap_or_default();
+    // Report a node that is still starting as unavailable, so that the leader repeats the call.
+    let runtime = node
+        .backend
+        .runtime()
+        .map_err(|error| ServiceError::Unavailable {
+            message: error.to_string(),
+        })?;
+    Ok(NamedVolume {
+        volumes: node.backend.volumes(),
+        runtime,
+        name,
+    })
+}
+
+fn move_id(request: &VolumeRequest) -> Result<MoveId, ServiceError> {
+    let stamp = request
+        .stamp
+        .as_ref()
+        .map(|stamp| open("the stamp", Some(stamp)))
+        .transpose();
+    Ok(MoveId {
+        set: request.set.clone(),
+        attempt: request.attempt,
+        stamp: stamp.map_err(Status::from)?,
+    })
+}
+
+fn info(spec: VolumeSpec, size: u64) -> VolumeInfo {
+    VolumeInfo {
+        driver: spec.driver().to_owned(),
+        is_external: !spec.is_plain(),
+        name: spec.name,
+        labels: spec.labels.into_iter().collect(),
+        size,
+        stale_since: 0,
+    }
+}
+
+/// Splits a gRPC stream into the request from its first message and a byte stream of the remaining messages' data.
+async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest, Receiver), ServiceError> {
+    let request = expect_message(&mut messages).await?.request.unwrap_or_default();
+    let (sender, receiver) = channel();
+    tokio::spawn(async move {
+        while let Ok(Some(message)) = messages.message().await {
+            if message.end {
+                return sender.end().await;
+            }
+            if !sender.send(message.data.into()).await {
+                return;
+            }
+        }
+    });
+    Ok((request, receiver))
+}
+
+fn end_marker() -> VolumeMessage {
+    VolumeMessage {
+        end: true,
+        ..VolumeMessage::default()
+    }
+}
+
+/// Converts a byte stream to messages, without an end marker.
+fn data_messages(data: Receiver) -> impl Stream<Item = io::Result<VolumeMessage>> {
+    chunks(data).map_ok(|data| VolumeMessage {
+        data: data.into(),
+        ..VolumeMessage::default()
+    })
+}
+
+/// Converts a byte stream to messages. An end marker follows only a complete stream.
+fn archive_messages(archive: Receiver) -> impl Stream<Item = io::Result<VolumeMessage>> {
+    data_messages(archive).chain(stream::iter([Ok(end_marker())]))
+}
+
+/// Runs `work` and streams `messages`, which are its output. Yields an error if `work` fails.
+fn with_work(
+    messages: impl Stream<Item = io::Result<VolumeMessage>> + Send + 'static,
+    work: impl Future<Output = Result<(), RuntimeError>> + Send + 'static,
+) -> Messages<VolumeMessage> {
+    // Ignore an error in the byte stream. It means that `work` has failed, and the error from `work` is more useful.
+    let messages = tokio_stream::StreamExt::map_while(messages, Result::ok).map(Ok);
+    let failure =
+        stream::once(detach(work)).filter_map(async |done| done.err().map(|error| Err(error.into())));
+    // Poll both streams together, because `messages` may never end after `work` has failed.
+    stream::select(messages, failure).boxed()
+}
+
+/// Runs `work` and streams its output, which arrives on `data`. An end marker confirms that `work` has succeeded.
+fn output(
+    data: Receiver,
+    work: impl Future<Output = Result<(), RuntimeError>> + Send + 'static,
+) -> Messages<VolumeMessage> {
+    with_work(data_messages(data), work)
+        .chain(stream::iter([Ok(end_marker())]))
+        .boxed()
+}
+
+pub async fn list(node: &NodeService) -> Result<VolumeList, ServiceError> {
+    let volumes = node.backend.volumes();
+    let describe = |volume: Volume| {
+        let marked =
+            (volume.copy().state == CopyState::Stale).then(|| volumes.marks().time(&volume.spec.name));
+        let stale_since = marked.flatten().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        VolumeInfo {
+            stale_since: stale_since.map_or(0, |it| it.as_secs()),
+            ..info(volume.spec, 0)
+        }
+    };
+    Ok(VolumeList {
+        volumes: volumes.list().await?.into_iter().map(describe).collect(),
+    })
+}
+
+pub async fn prepare_move(node: &NodeService, request: &VolumeRequest) -> Result<VolumeInfo, ServiceError> {
+    let tasks: Vec<_> = request
+        .tasks
+        .iter()
+        .filter_map(|task| task.parse().ok())
+        .collect();
+    let (spec, size) = volume(node, request)?
+        .prepare_source(&move_id(request)?, &tasks, request.is_final)
+        .await?;
+    Ok(info(spec, size))
+}
+
+pub async fn send(
+    node: &NodeService,
+    messages: Streaming<VolumeMessage>,
+) -> Result<Messages<VolumeMessage>, ServiceError> {
+    let (request, signatures) = input(messages).await?;
+    let (sender, changes) = channel();
+    let compared = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&compared);
+    let count = move |bytes| {
+        counter.fetch_add(bytes, Ordering::Relaxed);
+    };
+    let messages = output(changes, volume(node, &request)?.send(signatures, sender, count));
+    Ok(messages
+        .map_ok(move |message| VolumeMessage {
+            compared: compared.load(Ordering::Relaxed),
+            ..message
+        })
+        .boxed())
+}
+
+pub async fn receive(
+    node: &NodeService,
+    messages: Streaming<VolumeMessage>,
+) -> Result<Messages<VolumeMessage>, ServiceError> {
+    let (request, changes) = input(messages).await?;
+    let (sender, signatures) = channel();
+    let volume = volume(node, &request)?;
+    let id = move_id(&request)?;
+    let VolumeInfo {
+        name, labels, size, ..
+    } = request.volume.unwrap_or_default();
+    let spec = VolumeSpec {
+        name,
+        labels: labels.into_iter().collect(),
+        ..VolumeSpec::default()
+    };
+    Ok(output(
+        signatures,
+        volume.receive(id, (spec, size), changes, sender),
+    ))
+}
+
+pub async fn finish_move(node: &NodeService, request: &VolumeRequest) -> Result<(), ServiceError> {
+    volume(node, request)?
+        .finish(move_id(request)?, request.is_current)
+        .await?;
+    node.backend.refresh_volumes();
+    Ok(())
+}
+
+pub async fn stamp(node: &NodeService, request: VolumeRequest) -> Result<(), ServiceError> {
+    let action = open("the action", request.action.as_ref()).map_err(Status::from)?;
+    let stamp = open("the stamp", request.stamp.as_ref()).map_err(Status::from)?;
+    let volume = volume(node, &request)?;
+    let labels = request.volume.unwrap_or_default().labels.into_iter().collect();
+    let stamped = detach(volume.stamp(action, stamp, labels)).await;
+    node.backend.refresh_volumes();
+    stamped
+}
+
+pub async fn remove(node: &NodeService, request: &VolumeRequest) -> Result<(), ServiceError> {
+    let name = request.volume.as_ref().map_or("", |volume| &volume.name);
+    node.backend.volumes().remove(name).await?;
+    node.backend.refresh_volumes();
+    Ok(())
+}
+
+pub async fn backup(
+    node: &NodeService,
+    request: &VolumeRequest,
+) -> Result<Messages<VolumeMessage>, ServiceError> {
+    let first = volume(node, request)?;
+    let others = request.others.iter().map(|name| NamedVolume {
+        name: name.clone(),
+        ..first.clone()
+    });
+    let mut volumes = Vec::new();
+    let mut archives = Vec::new();
+    for volume in [first.clone()].into_iter().chain(others) {
+        volume.locate(false).await?;
+        let (sender, archive) = channel();
+        volumes.push((volume, sender));
+        archives.push(archive);
+    }
+    Ok(with_work(
+        stream::iter(archives).flat_map(archive_messages),
+        transfer::backup(volumes, request.is_current),
+    ))
+}
+
+pub async fn restore(
+    node: &NodeService,
+    messages: Streaming<VolumeMessage>,
+) -> Result<RestoredVolume, ServiceError> {
+    let (request, archive) = input(messages).await?;
+    let volume = volume(node, &request)?;
+    let labels = request.volume.unwrap_or_default().labels.into_iter().collect();
+    let restored = detach(volume.restore(archive, labels, request.overwrite)).await;
+    node.backend.refresh_volumes();
+    let Restored {
+        stopped,
+        previous,
+        has_digest,
+    } = restored?;
+    Ok(RestoredVolume {
+        stopped,
+        previous: previous.unwrap_or_default(),
+        lacks_digest: !has_digest,
+    })
+}

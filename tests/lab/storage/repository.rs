@@ -1,0 +1,5 @@
+//! Tests `meshctl backup`, which stores backups in a restic repository.
+
+mod append_only;
+mod faults;
+mod restore;

@@ -1,0 +1,7 @@
+//! Tests volumes and bind mounts.
+
+mod backups;
+mod commands;
+mod identity;
+mod mounts;
+mod moves;
