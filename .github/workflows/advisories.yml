@@ -11,7 +11,7 @@ permissions:
 
 env:
   # This overrides rust-toolchain.toml, so that a new Rust release cannot break the workflow.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   advisories:

@@ -11,7 +11,7 @@ permissions:
 
 env:
   # This overrides rust-toolchain.toml, so that a new Rust release cannot break the workflow.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:
@@ -27,7 +27,7 @@ jobs:
     # arm64 is untested, so its failure does not hold back the release.
     continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
     # The packages contain Debian 12's glibc, with its licence notice and source code.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4

@@ -193,7 +193,7 @@ impl ContextStore {
         self.0
             .join("contexts")
             .join(kind)
-            .join(format!("{:x}", Sha256::digest(name)))
+            .join(hex::encode(Sha256::digest(name)))
     }
 }
 

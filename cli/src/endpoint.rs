@@ -287,7 +287,7 @@ fn tls_config([root, certificate, key]: &[PathBuf; 3]) -> Result<ClientConfig, C
     }
     let key = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(unreadable(key))?;
     let chain = certificates(certificate)?;
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(mesh_tls::provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| {
             builder

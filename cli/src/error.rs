@@ -9,7 +9,7 @@ pub enum CliError {
     #[error("{0}")]
     Usage(String),
     /// The daemon returned an error.
-    #[error("Error response from daemon: {message}{}", code.and_then(hint).map(|it| format!(" ({it})")).unwrap_or_default())]
+    #[error("Error response from daemon: {message}{}", code.and_then(hint).map_or_default(|it| format!(" ({it})")))]
     Daemon {
         /// The HTTP status code.
         status: u16,

@@ -317,7 +317,7 @@ impl Dataplane {
     /// Sets the endpoints that this node reports as withdrawn in its replies to probes, even after meshd has stopped.
     /// Call this before the first [`Dataplane::apply`] after a boot, with which the node begins to reply.
     pub async fn withdraw(&self, withdrawals: &Withdrawals) -> Result<(), DataplaneError> {
-        let written = self.withdrawals.lock().await.set(0, withdrawals.to_report(), 0);
+        let written = self.withdrawals.lock().await.set(0, &withdrawals.to_report(), 0);
         Ok(written.map_err(BpfMapError::new("write", mesh_abi::map::WITHDRAWALS))?)
     }
 
@@ -328,12 +328,7 @@ impl Dataplane {
 
     /// Returns the VIPs and published ports of the last applied state, with their backends.
     pub fn vips(&self) -> Vec<VipView> {
-        self.applied
-            .borrow()
-            .state
-            .as_deref()
-            .map(vips::vips)
-            .unwrap_or_default()
+        self.applied.borrow().state.as_deref().map_or_default(vips::vips)
     }
 
     /// Subscribes to future flow records. A record is emitted when a flow opens, closes or is dropped.

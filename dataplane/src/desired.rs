@@ -220,7 +220,7 @@ pub struct LocalNode {
 impl LocalNode {
     /// Returns the tasks' IPv6 prefix and the key of the handles. Both are zero if IPv6 is off.
     pub fn ipv6_settings(&self) -> Settings {
-        self.ipv6.map(Settings::new).unwrap_or_default()
+        self.ipv6.map_or_default(Settings::new)
     }
 
     /// Returns the form in which the maps hold `address`, or `None` if it has none.

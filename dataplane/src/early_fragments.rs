@@ -141,7 +141,7 @@ impl Worker {
             // checking `self.passed` below. Otherwise, the first fragment could arrive unnoticed just after that check.
             //
             // Ignore an insert error. At worst, the buffered fragment times out.
-            let _ = self.awaited.insert(key, 0, 0);
+            let _ = self.awaited.insert(&key, &0, 0);
         }
         if self.passed.get(&key, 0).is_ok() {
             self.stop_awaiting([key]);
@@ -189,7 +189,7 @@ impl Worker {
             .get_mut(..record.len())
             .ok_or(io::ErrorKind::InvalidData)?
             .copy_from_slice(record);
-        self.replayed.set(0, value, 0).map_err(io::Error::other)?;
+        self.replayed.set(0, &value, 0).map_err(io::Error::other)?;
         sys::run_once(self.replay.as_fd())
     }
 }

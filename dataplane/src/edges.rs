@@ -35,7 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 pub(crate) fn set_enabled(pins: &Pins, is_enabled: bool) -> Result<(), BpfMapError> {
     let mut switch: Array<MapData, u32> = pins.open(map::EDGE_METRICS)?;
     switch
-        .set(0, u32::from(is_enabled), 0)
+        .set(0, &u32::from(is_enabled), 0)
         .map_err(BpfMapError::new("write", map::EDGE_METRICS))
 }
 

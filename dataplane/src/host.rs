@@ -11,8 +11,6 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::sys::utsname::uname;
 use procfs::{Current, Meminfo};
 
-use crate::interface_names::LOOPBACK;
-
 /// Error from checking or preparing the host.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
@@ -55,7 +53,7 @@ impl HostError {
 /// Fails if the running kernel does not support TCX links (kernel commit e420bed02507), which are the newest feature
 /// that the dataplane requires. Without root, the check is inconclusive and succeeds.
 pub fn check_kernel() -> Result<(), HostError> {
-    match SchedClassifier::query_tcx(LOOPBACK, TcAttachType::Ingress) {
+    match SchedClassifier::query_tcx(c"lo", TcAttachType::Ingress) {
         Err(error) if is_unknown_attach_type(&error) => {
             let release = uname().map(|name| name.release().to_string_lossy().into_owned());
             Err(HostError::KernelTooOld {

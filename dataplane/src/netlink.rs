@@ -16,9 +16,10 @@ pub(crate) mod settings;
 use std::fmt;
 use std::io;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
+use futures_util::{Stream, TryStreamExt};
 use mesh_process::essential;
-use netlink_sys::AsyncSocket;
 use nix::errno::Errno;
 
 use crate::netns::{Netns, NetnsError};
@@ -26,6 +27,11 @@ use crate::netns::{Netns, NetnsError};
 pub use event::{NetEvent, NetEvents};
 pub use link::{Link, LinkKind, Veth, VethEnd, Vxlan};
 pub use route::Route;
+
+/// Maximum number of times that an interrupted dump is repeated.
+const DUMP_RETRIES: u32 = 100;
+/// Delay before a dump is repeated, in which the kernel finishes the interrupted one.
+const DUMP_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Error from a netlink operation.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +104,29 @@ impl NetlinkError {
     }
 }
 
+/// Returns the objects that `request` lists. `what` names them in an error.
+///
+/// A change interrupts a dump, which may then omit other objects, and a socket runs only one dump at a time. The request
+/// is repeated in both cases.
+async fn dump<T, S>(what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    let is_transient = |error: &rtnetlink::Error| match error {
+        rtnetlink::Error::IncompleteDump => true,
+        rtnetlink::Error::NetlinkError(message) => message.to_io().kind() == io::ErrorKind::ResourceBusy,
+        _ => false,
+    };
+    let mut retries = 0;
+    loop {
+        match request().try_collect().await {
+            Err(error) if retries < DUMP_RETRIES && is_transient(&error) => retries += 1,
+            result => return result.map_err(|error| NetlinkError::new(format!("list {what}"), error)),
+        }
+        tokio::time::sleep(DUMP_RETRY_DELAY).await;
+    }
+}
+
 fn hint(error: &io::Error) -> &'static str {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EPERM | Errno::EACCES) => " (requires root with CAP_NET_ADMIN)",
@@ -145,14 +174,13 @@ impl Netlink {
         let runtime = tokio::runtime::Handle::current();
         let made = netns.run(|| {
             let _reactor = runtime.enter();
-            let (mut connection, handle, _) = rtnetlink::new_connection()?;
-            connection
-                .socket_mut()
-                .socket_mut()
-                .set_netlink_get_strict_chk(filters_dumps)?;
-            Ok((connection, handle))
+            if filters_dumps {
+                rtnetlink::new_connection_with_strict_check()
+            } else {
+                rtnetlink::new_connection()
+            }
         })?;
-        let (connection, handle) = made.map_err(|source| NetlinkError::Socket {
+        let (connection, handle, _) = made.map_err(|source| NetlinkError::Socket {
             netns: netns.name().to_owned(),
             source,
         })?;

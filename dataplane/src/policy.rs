@@ -282,7 +282,7 @@ impl PolicyMaps {
             let key = Key::new(key.prefix_len, key.data());
             self.writes += 1;
             match entry {
-                Some(entry) => self.rules.insert(&key, entry, 0),
+                Some(entry) => self.rules.insert(&key, &entry, 0),
                 None => self.rules.remove(&key),
             }
             .map_err(BpfMapError::new("write", map::POLICY_RULES))?;

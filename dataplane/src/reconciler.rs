@@ -80,8 +80,7 @@ impl Applied {
     pub fn ipv6_settings(&self) -> Settings {
         self.state
             .as_ref()
-            .map(|state| state.node.ipv6_settings())
-            .unwrap_or_default()
+            .map_or_default(|state| state.node.ipv6_settings())
     }
 }
 

@@ -50,8 +50,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
         network_name: state
             .networks
             .get(&vip.vni)
-            .map(|network| network.name.clone())
-            .unwrap_or_default(),
+            .map_or_default(|network| network.name.clone()),
         address: Some(vip.address),
         port: None,
         service: vip.service.clone(),

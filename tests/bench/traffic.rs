@@ -283,8 +283,7 @@ pub fn encrypted(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             let reached = rates(&paths, load)?;
             let other = reached
                 .get(2)
-                .map(|it| format!("{:.2}", it.ratio.recip()))
-                .unwrap_or_default();
+                .map_or_default(|it| format!("{:.2}", it.ratio.recip()));
             let row = Row::new(
                 load.name(),
                 &other,

@@ -35,8 +35,8 @@ async fn pass_an_hour(node: &Node) {
     for (key, flow) in all {
         flows
             .insert(
-                key,
-                Flow {
+                &key,
+                &Flow {
                     seen: flow.seen.saturating_sub(3600 * SECOND),
                     ..flow
                 },
@@ -52,7 +52,7 @@ async fn pass_an_hour(node: &Node) {
         ..Flow::default()
     };
     flows
-        .insert(FlowKey::new(1, Tuple::default(), TCP), over, 0)
+        .insert(&FlowKey::new(1, Tuple::default(), TCP), &over, 0)
         .unwrap();
     node.wait_expired(before + 1).await;
 }
@@ -193,8 +193,8 @@ async fn full_table_loses_only_fake_connections() {
         };
         flows
             .insert(
-                key,
-                Flow {
+                &key,
+                &Flow {
                     rewrite,
                     seen,
                     ..flow
@@ -217,7 +217,7 @@ async fn full_table_loses_only_fake_connections() {
             state: flow.state,
             ..Flow::remote(&key, flow.backend, flow.service, seen)
         };
-        flows.insert(key, forwarded, 0).unwrap();
+        flows.insert(&key, &forwarded, 0).unwrap();
     }
     node.wait_expired(before + u64::from(FORWARDED) + 1).await;
     assert_eq!(
@@ -258,7 +258,7 @@ async fn closed_connections_expire_after_time_wait() {
                     ..closed
                 };
                 for map in &mut maps {
-                    map.insert(FlowKey::new(vni, tuple, TCP), flow, 0).unwrap();
+                    map.insert(&FlowKey::new(vni, tuple, TCP), &flow, 0).unwrap();
                 }
             }
         }

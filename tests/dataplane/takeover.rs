@@ -138,8 +138,8 @@ async fn tampered_maps_and_interfaces_are_repaired_and_repairs_are_counted() {
     };
     let entry = vips.get(&key, 0).unwrap();
     vips.insert(
-        key,
-        Frontend {
+        &key,
+        &Frontend {
             offset: u32::MAX,
             ..entry
         },
@@ -263,8 +263,8 @@ async fn flows_expire_only_when_both_directions_are_idle() {
             ..flow
         };
         keys.push((FlowKey::new(VNI, original, UDP), forward.partner(UDP)));
-        flows.insert(keys.last().unwrap().0, forward, 0).unwrap();
-        flows.insert(keys.last().unwrap().1, reverse, 0).unwrap();
+        flows.insert(&keys.last().unwrap().0, &forward, 0).unwrap();
+        flows.insert(&keys.last().unwrap().1, &reverse, 0).unwrap();
     }
     open_and_collect(&mut world.nodes[0], 2).await;
     let there = |key: &FlowKey| flows.get(key, 0).is_ok();
@@ -302,7 +302,7 @@ async fn closed_connections_expire_early_when_conntrack_map_fills_up() {
             seen,
             ..Flow::default()
         };
-        flows.insert(FlowKey::new(VNI, tuple, TCP), flow, 0).unwrap();
+        flows.insert(&FlowKey::new(VNI, tuple, TCP), &flow, 0).unwrap();
     }
     open_and_collect(&mut world.nodes[0], closed.into()).await;
     assert_eq!(flows.keys().count(), usize::try_from(living).unwrap());

@@ -42,8 +42,8 @@ fn resize_values<K: Pod, const FROM: usize, const TO: usize>(node: &Node, name: 
     let mut new: HashMap<_, K, [u8; TO]> = node.map(name).try_into().unwrap();
     for (key, value) in old.iter().map(Result::unwrap) {
         new.insert(
-            key,
-            std::array::from_fn(|at| value.get(at).copied().unwrap_or(0xff)),
+            &key,
+            &std::array::from_fn(|at| value.get(at).copied().unwrap_or(0xff)),
             0,
         )
         .unwrap();
@@ -147,8 +147,8 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     padding.clone().for_each(|key| {
         flows
             .insert(
-                key,
-                Flow {
+                &key,
+                &Flow {
                     seen,
                     created: 7,
                     ..Flow::default()

@@ -120,7 +120,7 @@ impl Node {
         let config = map.get(&0, 0).unwrap();
         map.set(
             0,
-            NodeConfig {
+            &NodeConfig {
                 flags: config.flags | WITHOUT_DECAP_FLAG,
                 ..config
             },

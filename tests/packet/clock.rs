@@ -46,14 +46,18 @@ impl Clock {
 
     pub fn advance(&mut self, duration: Duration) {
         self.0
-            .set(0, self.now() + u64::try_from(duration.as_nanos()).unwrap(), 0)
+            .set(0, &(self.now() + u64::try_from(duration.as_nanos()).unwrap()), 0)
             .unwrap();
     }
 
     /// Advances the clock past every timeout of the earlier tests, and aligns it with the start of a cache period.
     pub fn start_test(&mut self) {
         self.0
-            .set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0)
+            .set(
+                0,
+                &(self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL),
+                0,
+            )
             .unwrap();
     }
 
@@ -67,7 +71,7 @@ impl Clock {
         let mut object = Object::parse(elf).unwrap();
         object.programs.retain(|other, _| other == name);
         object
-            .fixup_and_sanitize_btf(aya::features().btf().unwrap())
+            .fixup_and_sanitize_btf(|| Some(|feature| aya::sys::is_btf_feature_supported(feature).unwrap()))
             .unwrap();
         link(&mut object, maps);
         let mut btf = object.btf.take().unwrap();

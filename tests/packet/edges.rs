@@ -309,21 +309,21 @@ fn caller_at_edge_quota_is_counted_on_overflow_edge() {
 
 #[test]
 fn requests_are_counted_when_per_flow_counters_are_exhausted() {
-    let fill = |world: &mut World, meter| {
+    let fill = |world: &mut World, meter: &Meter| {
         let mut meters: Array<&mut MapData, Meter> = world.map(map::METERS);
         (0..METERS_LEN).for_each(|slot| meters.set(slot, meter, 0).unwrap());
     };
     let mut world = world();
     fill(
         &mut world,
-        Meter {
+        &Meter {
             kept_until: u32::MAX,
             ..Meter::default()
         },
     );
     let mut connection = Connection::open(world, [1000, 5000]);
     connection.exchange(200);
-    fill(&mut connection.world, Meter::default());
+    fill(&mut connection.world, &Meter::default());
     assert_eq!(ann_to_bob(&mut connection.world).responses[1], 1);
 }
 
@@ -331,7 +331,7 @@ fn requests_are_counted_when_per_flow_counters_are_exhausted() {
 fn payload_is_not_counted_with_metrics_off() {
     let mut off = world();
     off.map::<Array<&mut MapData, u32>>(map::EDGE_METRICS)
-        .set(0, 0, 0)
+        .set(0, &0, 0)
         .unwrap();
     let mut connection = Connection::open(off, [1000, 5000]);
     connection.exchange(200);

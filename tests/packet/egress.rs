@@ -44,7 +44,7 @@ impl World {
         self.interface(CID_IF, RED, "10.0.1.11", "198.18.0.2", EGRESS);
         self.set_egress_source(NODE);
         self.map::<Array<_, u32>>(map::HOST_DEVICE)
-            .set(0, HOST_IF, 0)
+            .set(0, &HOST_IF, 0)
             .unwrap();
     }
 

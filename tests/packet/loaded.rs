@@ -58,7 +58,7 @@ fn load() -> Loaded {
     let mut array: Array<_, Share> = Array::try_from(ebpf.map_mut(map::SHARES).unwrap()).unwrap();
     (0..)
         .zip(shares)
-        .for_each(|(index, share)| array.set(index, share, 0).unwrap());
+        .for_each(|(index, share)| array.set(index, &share, 0).unwrap());
     let mut programs = HashMap::new();
     for name in program::ALL.into_iter().chain([program::UPLINK_XDP]) {
         let program = if crate::SIMULATE_CLOCK {

@@ -42,7 +42,7 @@ pub fn world(queries: u32) -> World {
     };
     world
         .map::<Array<_, RequestRate>>(map::SEARCH_RATE)
-        .set(0, rate, 0)
+        .set(0, &rate, 0)
         .unwrap();
     world
 }

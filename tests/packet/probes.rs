@@ -72,7 +72,7 @@ fn reply_carries_withdrawals_only_if_requested_and_present() {
         (WithdrawalReport::default(), &request, &request),
     ] {
         let mut own: Array<_, WithdrawalReport> = world.map(map::WITHDRAWALS);
-        own.set(0, report, 0).unwrap();
+        own.set(0, &report, 0).unwrap();
         world
             .uplink(&udp(there, here).payload(probe))
             .leaves_by(UPLINK, udp(here, there).payload(reply));

@@ -37,7 +37,7 @@ impl World {
         }
         for (key, entry) in mesh_dataplane::policy::entries(policy) {
             rules
-                .insert(&Key::new(key.prefix_len, key.data()), entry, 0)
+                .insert(&Key::new(key.prefix_len, key.data()), &entry, 0)
                 .unwrap();
         }
         self.set_service(id, &policy.service, policy.id);

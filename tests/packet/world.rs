@@ -168,7 +168,9 @@ impl World {
         self.configure(0);
         self.fill_ports(map::FOREIGN_PORTS, u64::MAX);
         self.fill_ports(map::EGRESS_PORTS, 0);
-        self.map::<Array<_, u32>>(map::EDGE_METRICS).set(0, 1, 0).unwrap();
+        self.map::<Array<_, u32>>(map::EDGE_METRICS)
+            .set(0, &1, 0)
+            .unwrap();
         self.endpoint(Endpoint {
             id: ANN,
             vni: BLUE,
@@ -248,7 +250,7 @@ impl World {
             );
             self.put(map::PEER_ADDRESSES, family::short(PEER), 0_u8);
             self.map::<Array<_, u32>>(map::HOST_DEVICE)
-                .set(0, HOST_IF, 0)
+                .set(0, &HOST_IF, 0)
                 .unwrap();
         }
     }
@@ -271,7 +273,7 @@ impl World {
 
     pub fn set_config(&mut self, config: NodeConfig) {
         let mut array: Array<_, NodeConfig> = self.map(map::CONFIG);
-        array.set(0, config, 0).unwrap();
+        array.set(0, &config, 0).unwrap();
         self.invalidate_flow_cache();
     }
 
@@ -333,7 +335,7 @@ impl World {
         let offset = self.slices;
         let mut slices: Array<_, u32> = self.map(map::BACKEND_SLICES);
         for (slot, id) in (offset..).zip(backends) {
-            slices.set(slot, *id, 0).unwrap();
+            slices.set(slot, id, 0).unwrap();
         }
         self.slices += u32::try_from(backends.len()).unwrap();
         let count = u32::try_from(backends.len()).unwrap();
@@ -374,14 +376,14 @@ impl World {
         let (index, bit) = map::port_bit(key.port);
         let mut foreign: Array<_, u64> = self.map(map::FOREIGN_PORTS);
         foreign
-            .set(index, foreign.get(&index, 0).unwrap() & !bit, 0)
+            .set(index, &(foreign.get(&index, 0).unwrap() & !bit), 0)
             .unwrap();
     }
 
     /// Sets every entry of the port bitmap `name` to `word`.
     pub fn fill_ports(&mut self, name: &str, word: u64) {
         let mut bitmap: Array<_, u64> = self.map(name);
-        (0..map::PORT_BITMAP_LEN).for_each(|index| bitmap.set(index, word, 0).unwrap());
+        (0..map::PORT_BITMAP_LEN).for_each(|index| bitmap.set(index, &word, 0).unwrap());
     }
 
     /// Applies `change` to the load balancer entry (`Frontend`) of every published port.
@@ -534,7 +536,7 @@ impl World {
 
     pub fn put<K: Pod, V: Pod>(&mut self, name: &str, key: K, value: V) {
         self.map::<HashMap<&mut MapData, K, V>>(name)
-            .insert(key, value, 0)
+            .insert(&key, &value, 0)
             .unwrap();
         self.invalidate_flow_cache();
     }
@@ -543,7 +545,7 @@ impl World {
     pub fn invalidate_flow_cache(&mut self) {
         let mut generation: Array<&mut MapData, u32> = self.map(map::GENERATION);
         let next = generation.get(&0, 0).unwrap().wrapping_add(1);
-        generation.set(0, next, 0).unwrap();
+        generation.set(0, &next, 0).unwrap();
     }
 
     pub fn get<K: Pod, V: Pod>(&mut self, name: &str, key: &K) -> Option<V> {
@@ -667,7 +669,7 @@ fn clear(ebpf: &mut Ebpf) {
         clear_map::<FlowKey, Flow>(ebpf, name);
     }
     let mut rate: Array<_, RequestRate> = ebpf.map_mut(map::REQUEST_RATE).unwrap().try_into().unwrap();
-    rate.set(0, RequestRate::default(), 0).unwrap();
+    rate.set(0, &RequestRate::default(), 0).unwrap();
     clear_map::<Owner, Budget>(ebpf, map::FLOW_BUDGETS);
     clear_map::<AllowanceKey, Allowance>(ebpf, map::ALLOWANCES);
     clear_map::<AffinityKey, Affinity>(ebpf, map::AFFINITIES);

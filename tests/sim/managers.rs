@@ -457,9 +457,8 @@ impl World {
             .process
             .as_ref()
             .and_then(|process| process.leading.as_ref());
-        let sessions: Vec<SessionId> = leading
-            .map(|leading| leading.sessions.keys().copied().collect())
-            .unwrap_or_default();
+        let sessions: Vec<SessionId> =
+            leading.map_or_default(|leading| leading.sessions.keys().copied().collect());
         let hint = self.managers[&id]
             .replica()
             .and_then(|replica| replica.status().leader);

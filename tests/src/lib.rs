@@ -4,6 +4,8 @@ use std::ops::{Deref, DerefMut};
 use std::process::Child;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+// Cargo.toml lists these crates only for the features that they enable.
+use {mesh_agent as _, stateright as _};
 
 /// Returns `long` under `make test-full`, which sets `MESH_LONG`, and `short` otherwise.
 ///

@@ -430,11 +430,9 @@ fn status(layout: &Layout, format: Format, output: &mut dyn Output) -> Result<()
                 node.state.to_string(),
                 node.pid.to_string(),
                 socket,
-                node.site.map(|site| site.to_string()).unwrap_or_default(),
-                node.private_address
-                    .map(|address| address.to_string())
-                    .unwrap_or_default(),
-                node.link.map(|link| link.to_string()).unwrap_or_default(),
+                node.site.map_or_default(|site| site.to_string()),
+                node.private_address.map_or_default(|address| address.to_string()),
+                node.link.map_or_default(|link| link.to_string()),
             ];
             cells.into_iter().take(header.len()).collect()
         })

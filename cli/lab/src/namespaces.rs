@@ -224,7 +224,7 @@ fn set_up_mounts(mounts: &NodeMounts) -> Result<(), LabError> {
     let in_run = mounts_below(Path::new("/run"))
         .into_iter()
         .filter(|point| *point != mounts.run);
-    let in_disks = mounts.disks.parent().map(mounts_below).unwrap_or_default();
+    let in_disks = mounts.disks.parent().map_or_default(mounts_below);
     let in_other_disks = in_disks
         .into_iter()
         .filter(|point| !point.starts_with(&mounts.disks));

@@ -110,7 +110,7 @@ fn write(table: &mut Map, rules: &[LossRule], ports: &[(String, u32)]) -> Result
     for rule in rules {
         if let (Some(from), Some(to)) = (index(rule.from), index(rule.to)) {
             table
-                .insert(FabricKey { from, to }, rule.loss_permille, 0)
+                .insert(&FabricKey { from, to }, &rule.loss_permille, 0)
                 .map_err(fabric_error("write the packet loss rules"))?;
         }
     }

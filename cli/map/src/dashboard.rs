@@ -280,7 +280,7 @@ impl Site {
 
     /// Renders a live region, which is a part of a page that the browser refreshes periodically. Returns `None` if
     /// there is no region with this name.
-    async fn region(&self, name: &str, query: &Query) -> Option<Result<maud::Markup, String>> {
+    async fn region(&self, name: &str, query: &Query) -> Option<Result<maud::Html, String>> {
         let daemon = &self.daemon;
         Some(match name {
             "overview" => overview::cluster(daemon, &self.layouts, query).await,

@@ -72,9 +72,7 @@ pub fn dot(edges: &[MapEdge]) -> String {
             numbers[&edge.target],
             label(edge).join("\\n"),
         );
-        let colour = colour(edge)
-            .map(|colour| format!(", color={colour}, fontcolor={colour}"))
-            .unwrap_or_default();
+        let colour = colour(edge).map_or_default(|colour| format!(", color={colour}, fontcolor={colour}"));
         let style = if edge.traffic.denied == 0 {
             ""
         } else {

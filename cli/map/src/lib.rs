@@ -84,8 +84,7 @@ impl Daemon {
             let node = nodes.iter().find(|node| node.id == task.node_id);
             (
                 task,
-                node.map(|node| node.description.hostname.clone())
-                    .unwrap_or_default(),
+                node.map_or_default(|node| node.description.hostname.clone()),
             )
         };
         Ok(tasks.into_iter().map(with_node).collect())

@@ -87,7 +87,7 @@ fn doubts(requests: &EdgeRequests) -> [u64; 2] {
         .copied()
         .filter(|count| *count > requests.total / 2);
     // Long waits are normal if the responses take that long too, as with long polling.
-    let waiting = Some(requests.waiting).filter(|_| requests.p99 < Some(WAITING_NANOS));
+    let waiting = (requests.p99 < Some(WAITING_NANOS)).then_some(requests.waiting);
     [client_errors, waiting].map(Option::unwrap_or_default)
 }
 
@@ -140,12 +140,8 @@ pub(crate) fn outcomes(requests: &EdgeRequests) -> String {
 /// Formats the median latency, the 99th percentile and the outcomes of a task's or method's requests.
 pub fn request_cells(requests: Option<&EdgeRequests>) -> [String; 3] {
     let latency = |nanos: Option<u64>| nanos.map_or_else(|| "-".to_owned(), duration);
-    let (p50, p99) = requests.map(|it| (it.p50, it.p99)).unwrap_or_default();
-    [
-        latency(p50),
-        latency(p99),
-        requests.map(outcomes).unwrap_or_default(),
-    ]
+    let (p50, p99) = requests.map_or_default(|it| (it.p50, it.p99));
+    [latency(p50), latency(p99), requests.map_or_default(outcomes)]
 }
 
 /// Returns whether the edge stands for DNS queries that have failed.
@@ -198,7 +194,7 @@ impl Summary {
     pub fn of(edge: &MapEdge) -> Self {
         let traffic = &edge.traffic;
         let requests = traffic.requests.as_ref();
-        let [client_errors, waiting] = requests.map(doubts).unwrap_or_default();
+        let [client_errors, waiting] = requests.map_or_default(doubts);
         let mut problems = vec![
             ("denied", traffic.denied),
             (

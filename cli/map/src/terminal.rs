@@ -224,7 +224,7 @@ impl View {
                 // Row 0 selects the flows of all tasks, so the individual tasks start at row 1.
                 let index = selection.selected().and_then(|row| row.checked_sub(1));
                 let task = index.and_then(|index| self.data.as_ref()?.tasks.get(index));
-                self.place.task = Some(task.map(|(_, task, _)| task.name.clone()).unwrap_or_default());
+                self.place.task = Some(task.map_or_default(|(_, task, _)| task.name.clone()));
                 self.selections[2].select_first();
             }
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace | KeyCode::Char('h') if level == 2 => {

@@ -172,9 +172,7 @@ fn describe_contents(contents: &[BackupContent]) -> String {
                         omission,
                         next,
                     }: &BackupContent| {
-        let size = size
-            .map(|it| format!(" ({})", human_size(it)))
-            .unwrap_or_default();
+        let size = size.map_or_default(|it| format!(" ({})", human_size(it)));
         let reason = if omission.is_empty() {
             String::new()
         } else {

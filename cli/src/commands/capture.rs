@@ -43,11 +43,8 @@ pub struct CaptureArgs {
 /// after Ctrl-C.
 pub async fn run(args: &CaptureArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let text = args.text || (args.output.is_none() && io::stdout().is_terminal());
-    let count = args
-        .count
-        .map(|count| format!("&count={count}"))
-        .unwrap_or_default();
-    let port = args.port.map(|port| format!("&port={port}")).unwrap_or_default();
+    let count = args.count.map_or_default(|count| format!("&count={count}"));
+    let port = args.port.map_or_default(|port| format!("&port={port}"));
     let target = format!(
         "/containers/{}/capture?text={text}{count}{port}",
         percent_encode(&args.task)

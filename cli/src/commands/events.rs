@@ -121,7 +121,7 @@ fn value(event: &Event) -> Result<Value, CliError> {
 /// Formats an event as Docker does: `TIME TYPE ACTION ID (name=…, …)`.
 fn line(event: &Event, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(i128::from(event.time_nano)).unwrap_or_default();
-    let time = time.to_zoned(zone.clone());
+    let time = time.to_zoned_datetime(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z" } else { "%:z" };
     let time = time
         .strftime(&format!("%Y-%m-%dT%H:%M:%S.%9f{offset}"))

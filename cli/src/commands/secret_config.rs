@@ -39,10 +39,7 @@ pub enum Verb {
 
 /// Adapts a subcommand's help summary to `kind`. For example, "a secret or config" becomes "a secret".
 pub fn describe(subcommand: Command, kind: ContentKind) -> Command {
-    let about = subcommand
-        .get_about()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let about = subcommand.get_about().map_or_default(ToString::to_string);
     let about = about
         .replace("secrets or configs", kind.collection())
         .replace("secret or config", kind.name());

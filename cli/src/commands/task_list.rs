@@ -168,8 +168,7 @@ fn row(task: &Task, name: String, names: &Names, args: &ListArgs, now: Timestamp
         .spec
         .container_spec
         .as_ref()
-        .map(|container| container.image.clone())
-        .unwrap_or_default();
+        .map_or_default(|container| container.image.clone());
     let error = match task.status.err.as_str() {
         "" => String::new(),
         error => format!("\"{error}\""),

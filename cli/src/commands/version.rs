@@ -33,7 +33,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub async fn run(args: &VersionArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let server = client.version().await;
     if let Some(format) = &args.format {
-        let shown = server.as_ref().map(|server| json!(server)).unwrap_or_default();
+        let shown = server.as_ref().map_or_default(|server| json!(server));
         let value =
             json!({"Client": {"Version": VERSION, "ApiVersion": mesh_api::API_VERSION}, "Server": shown});
         output.line(&formatted::<Versions>(format, &value)?)?;

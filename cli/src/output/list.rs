@@ -145,7 +145,7 @@ impl Listing<'_> {
     }
 
     fn show_quiet(self, output: &mut Output) -> Result<(), CliError> {
-        let id = self.fields.first().map(|(field, _)| *field).unwrap_or_default();
+        let id = self.fields.first().map_or_default(|(field, _)| *field);
         for row in &self.rows {
             output.line(&row.cell(id))?;
         }
@@ -156,9 +156,7 @@ impl Listing<'_> {
     fn cells(&self) -> Vec<Vec<String>> {
         let heading = |column: &&str| {
             let found = self.fields.iter().find(|(field, _)| field == column);
-            found
-                .map(|(_, heading)| (*heading).to_owned())
-                .unwrap_or_default()
+            found.map_or_default(|(_, heading)| (*heading).to_owned())
         };
         let header = self.columns.iter().map(heading).collect();
         let rows = self

@@ -95,8 +95,7 @@ pub fn title(word: &str) -> String {
     let mut letters = word.chars();
     letters
         .next()
-        .map(|first| first.to_uppercase().chain(letters).collect())
-        .unwrap_or_default()
+        .map_or_default(|first| first.to_uppercase().chain(letters).collect())
 }
 
 /// Truncates `text` to `width` characters. If it is truncated, the last character is an ellipsis.

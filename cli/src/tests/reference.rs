@@ -97,7 +97,7 @@ fn link(name: &str) -> String {
 
 /// Converts help text to Markdown that ends with a full stop.
 fn sentence(help: Option<&StyledStr>) -> String {
-    let help = help.map(ToString::to_string).unwrap_or_default();
+    let help = help.map_or_default(ToString::to_string);
     // Split the text at backticks. Parts with an odd index are code spans, which need no Markdown escaping.
     let parts = help
         .trim()
@@ -143,10 +143,7 @@ fn description(command: &Command) -> String {
 
 /// Returns the text that follows the options in `--help`, without the examples.
 fn notes(command: &Command) -> String {
-    let text = command
-        .get_after_help()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let text = command.get_after_help().map_or_default(ToString::to_string);
     let paragraphs = text
         .split("Examples:")
         .next()

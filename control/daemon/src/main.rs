@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         }
         Some(gateway::SUBCOMMAND) => {
             start_helper();
-            mesh_identity::tls::install_crypto_provider();
+            mesh_tls::install_provider();
             return gateway::main(args);
         }
         Some(request_proxy::SUBCOMMAND) => {

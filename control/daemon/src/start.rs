@@ -120,7 +120,7 @@ pub fn run(config: &Config) -> Result<(), StartError> {
         .map_err(DaemonError::from)?;
     create_run_dir(config)?;
     let lock = lock(config)?;
-    mesh_identity::tls::install_crypto_provider();
+    mesh_tls::install_provider();
     // Disable core dumps, which would write secrets and keys to disk.
     set_dumpable(false).map_err(io::Error::from)?;
     raise_open_files().map_err(io::Error::from)?;
@@ -150,7 +150,7 @@ pub fn stop_tasks(config: &Config) -> Result<(), StartError> {
     state.check_version().map_err(DaemonError::from)?;
     if state.cluster().try_exists()? {
         let _lock = lock(config)?;
-        mesh_identity::tls::install_crypto_provider();
+        mesh_tls::install_provider();
         raise_open_files().map_err(io::Error::from)?;
         block_on(host_shutdown::stop_remaining(config))?;
     }

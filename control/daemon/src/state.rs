@@ -170,7 +170,7 @@ struct VersionField {
 
 /// Returns the SHA-256 digest of the JSON text, in hexadecimal.
 fn checksum(membership: &RawValue) -> String {
-    format!("{:x}", Sha256::digest(membership.get()))
+    hex::encode(Sha256::digest(membership.get()))
 }
 
 /// The node's data directory. Add any new top-level entry to the list in [`crate::reset`], or `meshd reset` will not

@@ -105,8 +105,7 @@ impl Agent {
                     .handle
                     .outbox
                     .report()
-                    .map(|(_, statuses)| statuses)
-                    .unwrap_or_default();
+                    .map_or_default(|(_, statuses)| statuses);
                 let found = report
                     .iter()
                     .find_map(|(id, status)| (*id == task).then(|| select(status)).flatten());

@@ -130,8 +130,7 @@ pub struct Evidence {
 impl Evidence {
     fn status_suffix(&self) -> String {
         self.grpc_status
-            .map(|status| format!(" (gRPC status {})", status.name()))
-            .unwrap_or_default()
+            .map_or_default(|status| format!(" (gRPC status {})", status.name()))
     }
 }
 

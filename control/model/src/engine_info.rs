@@ -165,8 +165,7 @@ impl EngineInfo {
         LABELS
             .iter()
             .find(|(name, _)| *name == key)
-            .map(|(_, render)| render(self))
-            .unwrap_or_default()
+            .map_or_default(|(_, render)| render(self))
     }
 }
 

@@ -55,7 +55,7 @@ impl ReadSections {
         let map = array.map().fd().as_fd().try_clone_to_owned()?;
         Ok(Self {
             map,
-            possible_cpus: aya::util::nr_cpus().map_err(|(_, error)| error)?,
+            possible_cpus: aya::util::nr_cpus().map_err(|(_, error)| error)?.get() as usize,
         })
     }
 

@@ -317,7 +317,7 @@ mod tests {
         let (destinations, name) = (Destinations::default(), |text: &str| {
             Name::from_ascii(text).unwrap()
         });
-        let options = || RData::TXT(TXT::new(vec!["a=b".to_owned()]));
+        let options = || RData::TXT(TXT::try_from("a=b".to_owned()).unwrap());
         let srv = RData::SRV(SRV::new(0, 0, 27017, name("a.example.")));
         for (query, data) in [
             ("db.example.", options()),

@@ -183,8 +183,11 @@ impl EgressPolicy {
         };
         // Count the violation. Ignore errors, because a full counter map must not change the DNS response.
         let _ = self.with_maps(|maps| {
-            maps.counters
-                .insert(key, maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1), 0)
+            maps.counters.insert(
+                &key,
+                &maps.counters.get(&key, 0).unwrap_or(0).saturating_add(1),
+                0,
+            )
         });
         verdict == DENIED
     }
@@ -237,7 +240,7 @@ impl EgressPolicy {
                         names[..=replaced].rotate_right(1);
                         names[0] = name;
                         readers.wait()?;
-                        if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
+                        if resolved.insert(&key, &ResolvedNames { names }, 0).is_err() {
                             // Assume that the map is full. Evict the oldest address of the service with the most addresses,
                             // and retry.
                             let largest = recency
@@ -248,7 +251,7 @@ impl EgressPolicy {
                                 let _ = resolved.remove(&resolved_key(owner, evicted));
                             }
                             readers.wait()?;
-                            resolved.insert(key, ResolvedNames { names }, 0)?;
+                            resolved.insert(&key, &ResolvedNames { names }, 0)?;
                         }
                     }
                 }

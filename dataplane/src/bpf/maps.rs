@@ -69,7 +69,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     pub fn insert(&mut self, key: K, value: V) -> Result<(), BpfMapError> {
         self.wait_for_readers()?;
         self.map
-            .insert(key, value, 0)
+            .insert(&key, &value, 0)
             .map_err(BpfMapError::new("write", self.name))
     }
 
@@ -252,7 +252,7 @@ impl Maps {
             .map_err(BpfMapError::new("read", map::GENERATION))?;
         let next = generation.wrapping_add(1);
         self.generation
-            .set(0, next, 0)
+            .set(0, &next, 0)
             .map_err(BpfMapError::new("write", map::GENERATION))
     }
 
@@ -293,15 +293,15 @@ impl Maps {
         match (key, value) {
             (MapKey::Config, MapValue::Config(config)) => self
                 .config
-                .set(0, config, 0)
+                .set(0, &config, 0)
                 .map_err(BpfMapError::new("write", map::CONFIG)),
             (MapKey::EncryptionDevice, MapValue::EncryptionDevice(ifindex)) => self
                 .encryption_device
-                .set(0, ifindex, 0)
+                .set(0, &ifindex, 0)
                 .map_err(BpfMapError::new("write", map::ENCRYPTION_DEVICE)),
             (MapKey::HostDevice, MapValue::HostDevice(ifindex)) => self
                 .host_device
-                .set(0, ifindex, 0)
+                .set(0, &ifindex, 0)
                 .map_err(BpfMapError::new("write", map::HOST_DEVICE)),
             (MapKey::Peer(key), MapValue::Peer(value)) => self.peers.insert(key.into(), value),
             (MapKey::TaskInterface(key), MapValue::TaskInterface(value)) => {
@@ -357,7 +357,7 @@ impl Maps {
     fn claim_port(&mut self, port: Be16) -> Result<(), MapError> {
         let (index, bit) = map::port_bit(port);
         self.foreign_ports
-            .set(index, self.foreign_ports.get(&index, 0)? & !bit, 0)
+            .set(index, &(self.foreign_ports.get(&index, 0)? & !bit), 0)
     }
 
     fn delete(&mut self, key: MapKey) -> Result<(), BpfMapError> {

@@ -123,7 +123,7 @@ impl Pause {
 
     fn set_end(&mut self, time: u64) -> Result<(), BpfMapError> {
         self.until
-            .set(0, time, 0)
+            .set(0, &time, 0)
             .map_err(BpfMapError::new("write", map::PAUSED_UNTIL))
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use aya::pin::PinError;
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
-use aya::programs::tc::{SchedClassifier, SchedClassifierLink, TcAttachOptions, TcAttachType};
+use aya::programs::tc::{SchedClassifier, SchedClassifierLink, TcAttach, TcAttachType};
 use aya::programs::{LinkOrder, ProgramError};
 use aya::sys::SyscallError;
 use nix::errno::Errno;
@@ -50,6 +50,11 @@ pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     reason.to_string()
 }
 
+/// Returns the index of `interface` in the calling thread's network namespace.
+pub(crate) fn index_of(interface: &str) -> Result<u32, ProgramError> {
+    nix::net::if_::if_nametoindex(interface).map_err(|errno| std::io::Error::from(errno).into())
+}
+
 /// Attaches `program` to `interface` in `netns`, at the position `order` among the other programs. The program stays
 /// attached until the returned link is dropped.
 pub fn attach(
@@ -63,9 +68,12 @@ pub fn attach(
         interface: interface.to_owned(),
         source,
     };
-    let order = TcAttachOptions::TcxOrder(order);
+    let position = TcAttach::Tcx {
+        attach_type: direction,
+        order,
+    };
     let id = netns
-        .run(|| program.attach_with_options(interface, direction, order))?
+        .run(|| program.attach(index_of(interface)?, position))?
         .map_err(refused)?;
     let link: SchedClassifierLink = program.take_link(id).map_err(refused)?;
     link.try_into().map_err(|source| TcxError::Link {

@@ -168,7 +168,9 @@ fn attach(
         return program.take_link(id).map(drop).map_err(refused);
     }
     tcx::unpin(pin)?;
-    let id = netns.run(|| program.attach(interface, mode))?.map_err(refused)?;
+    let id = netns
+        .run(|| program.attach(tcx::index_of(interface)?, mode))?
+        .map_err(refused)?;
     let link = FdLink::try_from(program.take_link(id).map_err(refused)?);
     let link = link.map_err(|source| TcxError::Link {
         interface: interface.to_owned(),

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::NeighbourMessageBuilder;
 
-use super::{Mac, Netlink, NetlinkError};
+use super::{Mac, Netlink, NetlinkError, dump};
 
 impl Netlink {
     /// Adds an address to a link. Succeeds if the link already has the address. An IPv6 address is usable at once,
@@ -17,13 +17,12 @@ impl Netlink {
         let mut request = self
             .handle
             .address()
-            .add(index, address.addr(), address.prefix_len())
-            .replace();
+            .replace_ip(index, address.addr(), address.prefix_len());
         request
             .message_mut()
             .header
             .flags
-            .set(AddressHeaderFlags::Nodad, address.addr().is_ipv6());
+            .set(AddressHeaderFlags::NoDad, address.addr().is_ipv6());
         request
             .execute()
             .await
@@ -86,26 +85,17 @@ impl Netlink {
     }
 
     async fn list_addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
-        let listed = self.handle.address().get().execute().try_collect().await;
-        listed.map_err(|error| NetlinkError::new("list addresses".to_owned(), error))
+        dump("addresses", || self.handle.address().dump().execute()).await
     }
 
     /// Removes an address from a link. Returns `false` if the link did not have it.
     pub async fn delete_address(&self, link: &str, address: IpNet) -> Result<bool, NetlinkError> {
         let index = self.link(link).await?.index;
         let refused = |error| NetlinkError::new(format!("remove address {address} from {link}"), error);
-        let messages: Vec<AddressMessage> = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(refused)?;
+        let messages = self.list_addresses().await?;
         let Some(found) = messages
             .into_iter()
-            .find(|message| read_address(message) == Some(address))
+            .find(|message| message.header.index == index && read_address(message) == Some(address))
         else {
             return Ok(false);
         };
@@ -121,11 +111,14 @@ impl Netlink {
     /// Adds or replaces a permanent neighbour entry, so that the address is not resolved with ARP.
     pub async fn set_neighbour(&self, link: &str, neighbour: IpAddr, mac: Mac) -> Result<(), NetlinkError> {
         let index = self.link(link).await?.index;
-        self.handle
-            .neighbours()
-            .add(index, neighbour)
+        let message = NeighbourMessageBuilder::new()
+            .ifindex(index)
+            .destination(neighbour)
             .link_layer_address(&mac.0)
-            .replace()
+            .build();
+        self.handle
+            .neighbour()
+            .replace(message)
             .execute()
             .await
             .map_err(|error| {

@@ -45,11 +45,11 @@ impl NetEvents {
         })?;
         essential::spawn("netlink events", connection);
         let stream = messages
-            .filter_map(move |(message, _)| {
+            .filter_map(move |received| {
                 // Capture the netlink handle in this closure, so that the handle lives as long as the event stream.
                 let _open = &handle;
-                std::future::ready(match message.payload {
-                    NetlinkPayload::InnerMessage(inner) => read_event(&inner),
+                std::future::ready(match received.map(|(message, _)| message.payload) {
+                    Ok(NetlinkPayload::InnerMessage(inner)) => read_event(&inner),
                     _ => None,
                 })
             })

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_XFRM;
 use netlink_sys::{Socket, SocketAddr};
+use nix::libc::NETLINK_XFRM;
 
 use super::Netlink;
 

@@ -11,7 +11,7 @@ use netlink_packet_route::link::{
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkGetRequest, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
-use super::{Mac, Netlink, NetlinkError};
+use super::{Mac, Netlink, NetlinkError, dump};
 use crate::netns::Netns;
 
 /// Link group used to delete several links with one request. The value is "mesh" in ASCII
@@ -108,26 +108,19 @@ pub struct Vxlan<'a> {
 impl Netlink {
     /// Returns all links in the namespace.
     pub async fn links(&self) -> Result<Vec<Link>, NetlinkError> {
-        let messages: Vec<LinkMessage> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|error| NetlinkError::new("list interfaces".to_owned(), error))?;
+        let messages = dump("interfaces", || self.handle.link().dump().execute()).await?;
         Ok(messages.iter().map(read_link).collect())
     }
 
     /// Returns the link with this name, or `None` if it does not exist.
     pub async fn find_link(&self, name: &str) -> Result<Option<Link>, NetlinkError> {
-        Self::first_link(self.handle.link().get().match_name(name), name).await
+        Self::first_link(self.handle.link().dump().match_name(name), name).await
     }
 
     /// Returns the link with this index, or `None` if it does not exist.
     pub async fn link_at(&self, index: u32) -> Result<Option<Link>, NetlinkError> {
         Self::first_link(
-            self.handle.link().get().match_index(index),
+            self.handle.link().dump().match_ifindex(index),
             &format!("interface {index}"),
         )
         .await
@@ -172,7 +165,7 @@ impl Netlink {
                 .push(LinkAttribute::NetNsFd(self.netns.as_raw_fd()));
         }
         let here = LinkMessageBuilder::<LinkVeth>::new(veth.here.name, veth.there.name)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)));
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer_message)]));
         let message = end(here, &veth.here, veth.mtu).build();
         self.add(message, || {
             format!("create veth pair {} and {}", veth.here.name, veth.there.name)
@@ -193,8 +186,8 @@ impl Netlink {
             .learning(false)
             .port(vxlan.port)
             .append_info_data(InfoVxlan::CollectMetadata(true))
-            .append_info_data(InfoVxlan::UDPCsum(false))
-            .append_info_data(InfoVxlan::UDPZeroCsumRX(true))
+            .append_info_data(InfoVxlan::UdpCsum(false))
+            .append_info_data(InfoVxlan::UdpZeroCsumRx(true))
             .build();
         self.add(message, || {
             format!("create VXLAN device {} on UDP port {}", vxlan.name, vxlan.port)
@@ -238,11 +231,11 @@ impl Netlink {
     async fn wait_for_peer(&self, veth: &Link) -> Result<(), NetlinkError> {
         let Some(index) = veth.peer else { return Ok(()) };
         for _ in 0..PEER_POLLS {
-            let mut request = self.handle.link().get().match_index(index);
+            let mut request = self.handle.link().dump().match_ifindex(index);
             request
                 .message_mut()
                 .attributes
-                .extend(veth.peer_netns.map(LinkAttribute::IfNetnsId));
+                .extend(veth.peer_netns.map(LinkAttribute::IfNetNsId));
             match Self::first_link(request, &format!("the peer of {}", veth.name)).await? {
                 Some(peer) if peer.carrier && !peer.operational => {
                     tokio::time::sleep(PEER_POLL_INTERVAL).await;
@@ -267,9 +260,8 @@ impl Netlink {
 
     /// Sets the length of a link's transmit queue, in packets.
     pub async fn set_queue_length(&self, name: &str, packets: u32) -> Result<(), NetlinkError> {
-        let length = LinkAttribute::TxQueueLen(packets);
         self.change(name, "set the queue length of", |message| {
-            message.append_extra_attribute(length)
+            message.txqueuelen(packets)
         })
         .await
     }
@@ -288,7 +280,7 @@ impl Netlink {
             return Ok(false);
         };
         NetlinkError::deleted(
-            self.handle.link().del(link.index).execute().await,
+            self.handle.link().del_ifindex(link.index).execute().await,
             format!("delete {name}"),
         )
     }
@@ -315,7 +307,7 @@ impl Netlink {
         let group = LinkMessageBuilder::<LinkUnspec>::new()
             .link_group(DELETE_GROUP)
             .build();
-        let result = self.handle.link().del_with_message(group).execute().await;
+        let result = self.handle.link().del(group).execute().await;
         NetlinkError::deleted(result, format!("delete {}", names.join(", "))).map(drop)
     }
 
@@ -343,7 +335,7 @@ impl Netlink {
         action: &str,
         edit: impl FnOnce(LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec>,
     ) -> Result<(), NetlinkError> {
-        let message = edit(LinkMessageBuilder::<LinkUnspec>::new().index(link.index)).build();
+        let message = edit(LinkMessageBuilder::<LinkUnspec>::new().ifindex(link.index)).build();
         self.handle
             .link()
             .set(message)

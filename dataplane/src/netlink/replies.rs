@@ -3,14 +3,12 @@
 //! Three rules precede the main table. The first lets that table's other routes win, so that the reverse path filter still
 //! refuses a client with an address from one of the task's networks. The others select the replies.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use super::{Netlink, NetlinkError, Route};
 use crate::desired::Replies;
@@ -35,8 +33,7 @@ impl Netlink {
         message.header.table = TABLE;
         self.handle
             .route()
-            .add(message)
-            .replace()
+            .replace(message)
             .execute()
             .await
             .map_err(failed)?;
@@ -46,8 +43,7 @@ impl Netlink {
             .iter()
             .filter(|rule| !present.iter().any(|it| is_same(it, rule)))
         {
-            let mut request = self.handle.rule().add();
-            *request.message_mut() = rule.clone();
+            let request = self.handle.rule().add(rule.clone());
             request.execute().await.map_err(failed)?;
         }
         for rule in present
@@ -70,12 +66,8 @@ impl Netlink {
         if wanted.len() != present.len() || !wanted.iter().zip(&present).all(|(rule, it)| is_same(it, rule)) {
             return Ok(None);
         }
-        let request = match source {
-            IpAddr::V4(_) => RouteMessageBuilder::<Ipv4Addr>::new().build(),
-            IpAddr::V6(_) => RouteMessageBuilder::<Ipv6Addr>::new().build(),
-        };
         Ok(self
-            .list_routes(request)
+            .list_routes(family(source))
             .await?
             .iter()
             .filter(|it| it.header.table == TABLE)
@@ -84,17 +76,17 @@ impl Netlink {
 
     /// Returns the rules with one of the [`PRIORITIES`] for the IP version of `source`, in their order.
     async fn reply_rules(&self, source: IpAddr) -> Result<Vec<RuleMessage>, NetlinkError> {
-        let version = if source.is_ipv4() {
-            IpVersion::V4
-        } else {
-            IpVersion::V6
-        };
-        let listed = self.handle.rule().get(version).execute().try_collect().await;
-        let mut all: Vec<RuleMessage> =
-            listed.map_err(|error| NetlinkError::new("list rules".to_owned(), error))?;
+        let mut all = self.list_rules(family(source)).await?;
         let is_ours = |it: &RuleAttribute| matches!(it, RuleAttribute::Priority(priority) if PRIORITIES.contains(priority));
         all.retain(|rule| rule.attributes.iter().any(is_ours));
         Ok(all)
+    }
+}
+
+fn family(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
     }
 }
 
@@ -120,11 +112,7 @@ fn is_same(listed: &RuleMessage, wanted: &RuleMessage) -> bool {
 fn rules(source: IpAddr, replies: Replies) -> Vec<RuleMessage> {
     let rule = |offset: u32, table, mut attributes: Vec<_>| {
         let mut rule = RuleMessage::default();
-        rule.header.family = if source.is_ipv4() {
-            AddressFamily::Inet
-        } else {
-            AddressFamily::Inet6
-        };
+        rule.header.family = family(source);
         rule.header.action = RuleAction::ToTable;
         rule.header.table = table;
         attributes.push(RuleAttribute::Priority(PRIORITIES.start() + offset));
@@ -141,11 +129,12 @@ fn rules(source: IpAddr, replies: Replies) -> Vec<RuleMessage> {
     let by_port = replies.udp_ports.map(|(start, end)| {
         // The input interface `lo` matches the task's own packets. A range cannot include the highest port.
         let mut attributes = vec![
-            RuleAttribute::Iifname(LOOPBACK.to_owned()),
+            RuleAttribute::IifName(LOOPBACK.to_owned()),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
         ];
-        attributes
-            .extend((end < u16::MAX).then_some(RuleAttribute::SourcePortRange(RulePortRange { start, end })));
+        attributes.extend(
+            (end < u16::MAX).then_some(RuleAttribute::SourcePortRange(RulePortRange::new(start, end))),
+        );
         // A socket that has bound another address keeps its interface. IPv6 rules cannot match a missing source.
         attributes.extend(
             source

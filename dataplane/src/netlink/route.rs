@@ -2,16 +2,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use netlink_packet_route::rule::RuleAction;
-use rtnetlink::RouteMessageBuilder;
+use netlink_packet_route::rule::RuleMessage;
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST};
+use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 
-use super::{Netlink, NetlinkError};
+use super::{Netlink, NetlinkError, dump};
 
 /// The routing table of [`Netlink::set_source_route`].
 const SOURCE_TABLE: u8 = 100;
@@ -58,8 +58,7 @@ impl Netlink {
         let message = self.message(route).await?;
         self.handle
             .route()
-            .add(message)
-            .replace()
+            .replace(message)
             .execute()
             .await
             .map_err(|error| NetlinkError::new(format!("add {route}"), error))
@@ -73,14 +72,14 @@ impl Netlink {
         link: &str,
         source: Ipv4Addr,
     ) -> Result<(), NetlinkError> {
-        let message = RouteMessageBuilder::<Ipv4Addr>::new()
+        let message = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(address, 32)
             .output_interface(self.link(link).await?.index)
             .table_id(LOCAL_TABLE)
             .scope(RouteScope::Link)
             .pref_source(source)
             .build();
-        let added = self.handle.route().add(message).replace().execute().await;
+        let added = self.handle.route().replace(message).execute().await;
         added
             .map_err(|error| NetlinkError::new(format!("add route {address} dev {link} src {source}"), error))
     }
@@ -98,7 +97,7 @@ impl Netlink {
         message
             .attributes
             .extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
-        let added = self.handle.route().add(message).replace().execute().await;
+        let added = self.handle.route().replace(message).execute().await;
         added.map_err(|error| NetlinkError::new(format!("add {route}"), error))
     }
 
@@ -110,23 +109,17 @@ impl Netlink {
         message.header.table = SOURCE_TABLE;
         self.handle
             .route()
-            .add(message)
-            .replace()
+            .replace(message)
             .execute()
             .await
             .map_err(failed)?;
-        let rule = self
-            .handle
-            .rule()
-            .add()
+        let rule = RuleMessageBuilder::<IpAddr>::new()
             .table_id(SOURCE_TABLE.into())
-            .action(RuleAction::ToTable)
-            .replace();
-        match source {
-            IpAddr::V4(source) => rule.v4().source_prefix(source, 32).execute().await,
-            IpAddr::V6(source) => rule.v6().source_prefix(source, 128).execute().await,
-        }
-        .map_err(failed)
+            .source_prefix(source, IpNet::from(source).prefix_len())
+            .build();
+        let request = self.handle.rule().add(rule);
+        let replacing = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+        request.set_flags(replacing).execute().await.map_err(failed)
     }
 
     /// Deletes a route. Returns `false` if the route did not exist. Fails if the route's interface does not exist.
@@ -141,19 +134,17 @@ impl Netlink {
 
     /// Returns the IPv4 routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, NetlinkError> {
-        self.main_routes(RouteMessageBuilder::<Ipv4Addr>::new().build())
-            .await
+        self.main_routes(AddressFamily::Inet).await
     }
 
     /// Returns the IPv6 routes in the main table.
     pub async fn ipv6_routes(&self) -> Result<Vec<Route>, NetlinkError> {
-        self.main_routes(RouteMessageBuilder::<Ipv6Addr>::new().build())
-            .await
+        self.main_routes(AddressFamily::Inet6).await
     }
 
-    async fn main_routes(&self, request: RouteMessage) -> Result<Vec<Route>, NetlinkError> {
+    async fn main_routes(&self, family: AddressFamily) -> Result<Vec<Route>, NetlinkError> {
         let links = self.links().await?;
-        let messages = self.list_routes(request).await?;
+        let messages = self.list_routes(family).await?;
         let name = |index| {
             links
                 .iter()
@@ -168,29 +159,41 @@ impl Netlink {
 
     /// Returns the prefix and interface index of each IPv4 route that was added as with `ip route add local`.
     pub async fn local_routes(&self) -> Result<Vec<(Ipv4Net, u32)>, NetlinkError> {
-        let filter = RouteMessageBuilder::<Ipv4Addr>::new()
-            .table_id(LOCAL_TABLE)
-            .kind(RouteType::Local);
         // Let the kernel filter the routes, because a router can have a million others.
-        let messages = Self::connect(&self.netns, true)?
-            .list_routes(filter.protocol(RouteProtocol::Unspec).build())
-            .await?;
+        let routes = Self::connect(&self.netns, true)?.handle.route();
+        let messages = dump("local routes", || {
+            let request = routes.dump().match_family(AddressFamily::Inet);
+            request
+                .match_table(LOCAL_TABLE)
+                .match_kind(RouteType::Local)
+                .execute()
+        })
+        .await?;
         let added = messages
             .iter()
             .filter(|message| message.header.protocol != RouteProtocol::Kernel);
         Ok(added.filter_map(read_local_route).collect())
     }
 
-    pub(super) async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetlinkError> {
-        let listed = self.handle.route().get(request).execute().try_collect().await;
-        listed.map_err(|error| NetlinkError::new("list routes".to_owned(), error))
+    pub(super) async fn list_routes(&self, family: AddressFamily) -> Result<Vec<RouteMessage>, NetlinkError> {
+        dump("routes", || {
+            self.handle.route().dump().match_family(family).execute()
+        })
+        .await
+    }
+
+    pub(super) async fn list_rules(&self, family: AddressFamily) -> Result<Vec<RuleMessage>, NetlinkError> {
+        dump("rules", || {
+            self.handle.rule().dump().match_family(family).execute()
+        })
+        .await
     }
 
     pub(super) async fn message(&self, route: &Route) -> Result<RouteMessage, NetlinkError> {
         let index = self.link(&route.link).await?.index;
         Ok(match (route.destination, route.gateway) {
             (IpNet::V4(net), gateway) => {
-                let builder = RouteMessageBuilder::<Ipv4Addr>::new()
+                let builder = RouteMessageBuilder::<Ipv4Addr>::new_static()
                     .destination_prefix(net.addr(), net.prefix_len())
                     .output_interface(index);
                 match gateway {
@@ -200,7 +203,7 @@ impl Netlink {
                 .build()
             }
             (IpNet::V6(net), gateway) => {
-                let builder = RouteMessageBuilder::<Ipv6Addr>::new()
+                let builder = RouteMessageBuilder::<Ipv6Addr>::new_static()
                     .destination_prefix(net.addr(), net.prefix_len())
                     .output_interface(index);
                 match gateway {

@@ -3,13 +3,12 @@
 //! Other nodes accept such datagrams as this node's tunnel traffic. The `uplink_egress` program drops them, so the rule
 //! is needed only where they can avoid that program. Any rule slows down all route lookups until the next reboot.
 
-use std::net::Ipv4Addr;
-
 use futures_util::TryStreamExt;
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopAttribute, RouteScope, RouteType,
+};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange, RuleUidRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use super::{Netlink, NetlinkError};
 use crate::interface_names;
@@ -36,14 +35,7 @@ impl Netlink {
                 error,
             )
         };
-        let rules: Vec<RuleMessage> = self
-            .handle
-            .rule()
-            .get(IpVersion::V4)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(refused)?;
+        let rules = self.list_rules(AddressFamily::Inet).await?;
         let present: Vec<u16> = rules.iter().filter_map(port_of).collect();
         for old in present.iter().filter(|old| Some(**old) != port) {
             self.handle
@@ -56,8 +48,7 @@ impl Netlink {
         if let Some(port) = port.filter(|port| !present.contains(port))
             && self.can_avoid_uplinks(uplinks).await.unwrap_or(true)
         {
-            let mut request = self.handle.rule().add();
-            *request.message_mut() = root_only_rule(port);
+            let request = self.handle.rule().add(root_only_rule(port));
             request.execute().await.map_err(refused)?;
         }
         Ok(())
@@ -73,7 +64,8 @@ impl Netlink {
         let routes = self
             .handle
             .route()
-            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
+            .dump()
+            .match_family(AddressFamily::Inet)
             .execute();
         let mut routes = std::pin::pin!(routes);
         let mut count = 0;
@@ -89,18 +81,24 @@ impl Netlink {
 /// Returns whether `route` encapsulates packets, or leads to a gateway on an interface that is not in `uplinks`. A route
 /// without a gateway does not count, because a socket that is bound to its interface bypasses the rule.
 fn avoids_uplinks(route: &RouteMessage, uplinks: &[u32]) -> bool {
-    let encapsulates =
-        |all: &[RouteAttribute]| all.iter().any(|it| matches!(it, RouteAttribute::EncapType(_)));
+    let encapsulates = route
+        .attributes
+        .iter()
+        .any(|it| matches!(it, RouteAttribute::EncapType(_)));
+    let is_plain = |hop: &RouteNextHop| {
+        !hop.attributes
+            .iter()
+            .any(|it| matches!(it, RouteNextHopAttribute::EncapType(_)))
+    };
     let uses_uplinks = route.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::Oif(index) => uplinks.contains(index),
         RouteAttribute::MultiPath(hops) => hops
             .iter()
-            .all(|hop| uplinks.contains(&hop.interface_index) && !encapsulates(&hop.attributes)),
+            .all(|hop| uplinks.contains(&hop.interface_index) && is_plain(hop)),
         _ => false,
     });
     let is_direct = matches!(route.header.scope, RouteScope::Link | RouteScope::Host);
-    route.header.kind == RouteType::Unicast
-        && (encapsulates(&route.attributes) || !(is_direct || uses_uplinks))
+    route.header.kind == RouteType::Unicast && (encapsulates || !(is_direct || uses_uplinks))
 }
 
 fn root_only_rule(port: u16) -> RuleMessage {
@@ -110,16 +108,10 @@ fn root_only_rule(port: u16) -> RuleMessage {
     rule.attributes = vec![
         RuleAttribute::Priority(PRIORITY),
         // In a routing rule, the input interface `lo` matches locally generated packets.
-        RuleAttribute::Iifname(interface_names::LOOPBACK.to_owned()),
-        RuleAttribute::UidRange(RuleUidRange {
-            start: 1,
-            end: u32::MAX - 1,
-        }),
+        RuleAttribute::IifName(interface_names::LOOPBACK.to_owned()),
+        RuleAttribute::UidRange(RuleUidRange::new(1, u32::MAX - 1)),
         RuleAttribute::IpProtocol(IpProtocol::Udp),
-        RuleAttribute::DestinationPortRange(RulePortRange {
-            start: port,
-            end: port,
-        }),
+        RuleAttribute::DestinationPortRange(RulePortRange::new(port, port)),
     ];
     rule
 }

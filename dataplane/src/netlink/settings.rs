@@ -3,8 +3,8 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+use nix::libc::NETLINK_ROUTE;
 use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 
@@ -27,12 +27,12 @@ impl SettingChanges {
     /// Subscribes to changes in `netns`. Must be called in a tokio runtime.
     pub(crate) fn open(netns: &Netns) -> Result<Self, NetlinkError> {
         let subscribe = || -> io::Result<OwnedFd> {
-            let mut socket = Socket::new(NETLINK_ROUTE)?;
+            let socket = Socket::new(NETLINK_ROUTE)?;
             socket.bind(&SocketAddr::new(0, 0))?;
             GROUPS
                 .into_iter()
                 .try_for_each(|group| socket.add_membership(group as u32))?;
-            socket.set_non_blocking(true)?;
+            socket.set_nonblocking(true)?;
             socket.as_fd().try_clone_to_owned()
         };
         let socket = netns.run(subscribe)?.and_then(watch_socket);

@@ -339,8 +339,7 @@ impl DesiredMaps {
         let service = endpoint
             .service
             .as_deref()
-            .map(|name| peer_key(&service_key(name)))
-            .unwrap_or_default();
+            .map_or_default(|name| peer_key(&service_key(name)));
         let mut entry = Endpoint {
             id,
             vni: endpoint.vni,

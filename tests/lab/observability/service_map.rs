@@ -73,10 +73,9 @@ fn service_map_reports_exact_request_counts_and_latency() {
     let mut measured: Vec<Duration> = inside(&lab, &apps[0], || {
         let to = SocketAddrV4::new(vip("slow"), 80);
         let timed = |_| {
-            Some(Instant::now())
-                .filter(|_| whoami(to).is_ok())
-                .unwrap()
-                .elapsed()
+            let start = Instant::now();
+            whoami(to).unwrap();
+            start.elapsed()
         };
         (0..21).map(timed).collect()
     });

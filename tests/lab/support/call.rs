@@ -52,7 +52,7 @@ fn exchange(
     body: Option<&Value>,
     deadline: Instant,
 ) -> io::Result<Vec<u8>> {
-    let body = body.map(Value::to_string).unwrap_or_default();
+    let body = body.map_or_default(Value::to_string);
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.0\r\nHost: mesh\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n"

@@ -76,7 +76,9 @@ impl Authority {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
         let config = Arc::new(
-            ClientConfig::builder()
+            ClientConfig::builder_with_provider(mesh_tls::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_root_certificates(roots)
                 .with_no_client_auth(),
         );

@@ -46,7 +46,7 @@ impl Rogue {
     /// Stops the node's meshd and loads its certificate.
     pub fn take_over(lab: &Lab) -> Self {
         lab.fault(&["term", &format!("n{NODE}")]);
-        mesh_identity::tls::install_crypto_provider();
+        mesh_tls::install_provider();
         let files = IdentityDir::new(lab.disk(NODE).join("cluster/identity"));
         let tls = ReloadableTls::new(&files.load_node().unwrap(), files.load_trust().unwrap()).unwrap();
         let runtime = lab.inside(Machine::Node(node_name(NODE)), || Runtime::new().unwrap());

@@ -70,7 +70,11 @@ impl Retired {
         if retired {
             let at: jiff::Timestamp = task["UpdatedAt"].as_str().unwrap().parse().unwrap();
             let id = task["ID"].as_str().unwrap().to_owned();
-            self.0.lock().unwrap().entry(id).or_insert(SystemTime::from(at));
+            self.0
+                .lock()
+                .unwrap()
+                .entry(id)
+                .or_insert(SystemTime::try_from(at).unwrap());
         }
     }
 

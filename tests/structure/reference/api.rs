@@ -236,8 +236,7 @@ fn docker_routes(sources: &Sources, routes: &[Route]) -> String {
             route.server().to_owned(),
             route.access(),
             route.limitation().to_owned(),
-            rule.map(|rule| doc_comment::text(&rule.attrs))
-                .unwrap_or_default(),
+            rule.map_or_default(|rule| doc_comment::text(&rule.attrs)),
         ]
     });
     page::table(

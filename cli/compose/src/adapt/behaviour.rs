@@ -98,8 +98,7 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
         let test = service
             .healthcheck
             .as_ref()
-            .map(|check| check.test.join(" ") + " ")
-            .unwrap_or_default();
+            .map_or_default(|check| check.test.join(" ") + " ");
         let uses = [
             format!("//{name}/"),
             format!("//{name}:"),

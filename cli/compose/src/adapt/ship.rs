@@ -96,8 +96,7 @@ impl<'a> Shipper<'a> {
         let taken = project
             .services
             .get(service)
-            .map(|it| targets(it, target))
-            .unwrap_or_default();
+            .map_or_default(|it| targets(it, target));
         let inside = |path: &Path| {
             let rest = path.strip_prefix(tree.dir).unwrap_or(path);
             Path::new(target).iter().chain(rest).collect::<PathBuf>()

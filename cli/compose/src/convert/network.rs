@@ -95,13 +95,9 @@ pub fn attachments(
         }
         let target = names.scoped(network, known.map_or("", |network| &network.name));
         let configured = service.networks.get(network).and_then(Option::as_ref);
-        let mut aliases = configured
-            .map(|configured| configured.aliases.clone())
-            .unwrap_or_default();
+        let mut aliases = configured.map_or_default(|configured| configured.aliases.clone());
         aliases.extend(is_user_defined(&target).then(|| name.to_owned()));
-        let driver_opts = configured
-            .map(|configured| configured.driver_opts.clone())
-            .unwrap_or_default();
+        let driver_opts = configured.map_or_default(|configured| configured.driver_opts.clone());
         attachments.push(NetworkAttachment {
             target,
             aliases,

@@ -303,7 +303,7 @@ impl<'a> Composer<'a> {
 
 /// Returns the tag of the value that starts with `event`, or an empty string if it has none.
 fn tag(event: &Event<'_>) -> String {
-    event.tag().map(Tag::original).unwrap_or_default()
+    event.tag().map_or_default(Tag::original)
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {

@@ -1,7 +1,7 @@
 //! Draws the traffic of the last hour as SVG bar charts, with one bar per minute.
 #![expect(clippy::cast_precision_loss, reason = "the values become pixels")]
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::event::Event;
 use mesh_api::map::{EdgeTraffic, TrafficHistory};
 use mesh_api::percent_encode;
@@ -18,7 +18,7 @@ const HEIGHT: f64 = 100.0;
 type Bars = (&'static str, fn(&EdgeTraffic) -> Option<f64>);
 
 /// Renders traffic charts for the service map edges that match the query parameters `caller`, `target` and `port`.
-pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn last_hour(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let parameters =
         ["caller", "target", "port"].map(|name| format!("{name}={}", percent_encode(query.get(name))));
     let history: TrafficHistory = daemon
@@ -82,7 +82,7 @@ fn chart(
     title: &str,
     kinds: &[Bars],
     show: impl Fn(f64) -> String,
-) -> Markup {
+) -> Html {
     let minute_of = |start: u64| 59 - (history.now.saturating_sub(start) / 60).min(59);
     let bars = kinds.iter().flat_map(|(class, value)| {
         history

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::service::Service;
 use mesh_api::map::{MapEdge, MapParty};
 use mesh_api::status::Problem;
@@ -38,7 +38,7 @@ pub struct Canvas<'a> {
 
 impl Canvas<'_> {
     /// Draws up to `EDGES_MAX` edges with their callers and targets. Traffic from a service to itself is not drawn.
-    pub async fn draw(&self, all: Vec<&MapEdge>) -> Result<Markup, String> {
+    pub async fn draw(&self, all: Vec<&MapEdge>) -> Result<Html, String> {
         let mut edges: Vec<_> = all
             .iter()
             .copied()
@@ -105,7 +105,7 @@ impl Canvas<'_> {
         clippy::cast_sign_loss,
         reason = "a node is a few pixels wide"
     )]
-    fn node(&self, party: &MapParty, (x, y): Point, (width, height): Point) -> Markup {
+    fn node(&self, party: &MapParty, (x, y): Point, (width, height): Point) -> Html {
         let service = self
             .services
             .get(party.name.as_str())
@@ -156,7 +156,7 @@ impl Canvas<'_> {
 
 /// Draws an edge as a smooth curve along `points`. The line width grows logarithmically with the edge's request or
 /// connection rate.
-fn line(edge: &MapEdge, points: &[Point]) -> Markup {
+fn line(edge: &MapEdge, points: &[Point]) -> Html {
     let middle = |(a, b): (Point, Point)| format!("{:.1} {:.1}", a.0.midpoint(b.0), a.1.midpoint(b.1));
     let at = |point: Point| middle((point, point));
     let mut path: Vec<_> = points
@@ -180,7 +180,7 @@ fn line(edge: &MapEdge, points: &[Point]) -> Markup {
     html! { path.line.(health) d=(path.concat()) stroke-width=(format!("{thickness:.1}")) marker-end={ "url(#arrow-" (health) ")" } {} }
 }
 
-fn label(edge: &MapEdge, (x, y): Point, shape: &Shape) -> Markup {
+fn label(edge: &MapEdge, (x, y): Point, shape: &Shape) -> Html {
     let ([first, second], (width, height)) = (Summary::label(edge), shape.label_size());
     let name = format!("{} to {}: {first}, {second}", edge.caller.name, edge.target.name);
     html! {

@@ -1,7 +1,7 @@
 //! Renders the dashboard's pages of flows and VIPs.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::human::short_task_name;
 use mesh_api::mesh::{Flow, Vip};
 
@@ -23,7 +23,7 @@ pub const FLOW_FILTERS: [(&str, &str); 4] = [
 ];
 
 /// Renders a table of `flows`, which are either tracked flows or events.
-pub fn flow_table<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> Markup {
+pub fn flow_table<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> Html {
     let size = |count: Option<u64>| optional(count.map(bytes));
     let end = |name: &str, address: &str| html! { (name) " " span.detail { (address) } };
     let row = |flow: &Flow| {
@@ -64,7 +64,7 @@ pub fn flow_table<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> Markup {
 
 /// Renders the flows that match the page's filters. The parameter `show` selects the `failures` or all `events` of the
 /// selected period, and otherwise the tracked flows.
-pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let fields = FLOW_FILTERS.map(|(name, _)| (name, query.get(name).trim()));
     let mut wanted: Vec<_> = fields
         .into_iter()
@@ -102,7 +102,7 @@ pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 }
 
 /// Renders the connected node's VIPs and published ports that contain the text in the parameter `text`.
-pub async fn vips(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn vips(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let wanted = query.get("text").trim().to_lowercase();
     let mut vips: Vec<Vip> = daemon.get("/mesh/v1/vips").await?;
     vips.retain(|vip| {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
@@ -37,7 +37,7 @@ fn by_name(services: &[Service]) -> BTreeMap<&str, &Service> {
 }
 
 /// Renders the front page.
-pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
+pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Html, String> {
     let path = query.map_path();
     let objects = async { tokio::try_join!(daemon.get(&path), daemon.get(SERVICES), daemon.get("/nodes")) };
     let (problems, objects) = tokio::join!(problems::fetch(daemon), objects);
@@ -96,7 +96,7 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
     })
 }
 
-async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEdge>) -> Markup {
+async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEdge>) -> Html {
     let drawn = edges
         .iter()
         .filter(|edge| edge.caller != edge.target)
@@ -137,7 +137,7 @@ async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEd
 }
 
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
-fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
+fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Html {
     let http = || {
         edges
             .iter()
@@ -169,7 +169,7 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
 }
 
 /// Renders the part of the service map that shows one service's incoming and outgoing traffic.
-pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
+pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Html, String> {
     let path = query.service_map_path();
     let (map, services, problems): (ServiceMap, Vec<Service>, _) =
         tokio::try_join!(daemon.get(&path), daemon.get(SERVICES), problems::fetch(daemon))?;

@@ -1,6 +1,6 @@
 //! The static HTML of the dashboard pages. `assets/app.js` loads the parts that show live data.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use mesh_api::percent_encode;
 
 use super::network::FLOW_FILTERS;
@@ -8,20 +8,20 @@ use super::widgets::{PERIODS, Query, edge_query, party};
 use crate::summary::{Health, port_name};
 
 /// Returns a placeholder that the browser fills with the HTML from `region/{source}` and refreshes every `seconds`.
-fn region(source: &str, seconds: u32) -> Markup {
+fn region(source: &str, seconds: u32) -> Html {
     html! { div.region data-source={ "region/" (source) } data-seconds=(seconds) { p.empty { "Loading…" } } }
 }
 
-fn card(title: &str, source: &str, seconds: u32) -> Markup {
+fn card(title: &str, source: &str, seconds: u32) -> Html {
     html! { section.card { h2 { (title) } (region(source, seconds)) } }
 }
 
 /// Returns a text field whose value the browser adds to the regions' requests as the parameter `name`.
-fn filter(name: &str, caption: &str) -> Markup {
+fn filter(name: &str, caption: &str) -> Html {
     html! { input.filter type="search" name=(name) placeholder=(caption) aria-label=(caption); }
 }
 
-fn flows() -> Markup {
+fn flows() -> Html {
     html! {
         div.heading {
             h1 { "Flows" }
@@ -39,7 +39,7 @@ fn flows() -> Markup {
 }
 
 /// Returns the page `name`, or `None` if there is no such page. `host` is the daemon's address.
-pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
+pub fn page(name: &str, query: &Query, host: &str) -> Option<Html> {
     let (title, content) = match name {
         "" => (
             "Service map".to_owned(),
@@ -138,7 +138,7 @@ const MEANINGS: [&str; 5] = [
     "Denied by policy",
 ];
 
-fn shell(name: &str, title: &str, host: &str, content: &Markup) -> Markup {
+fn shell(name: &str, title: &str, host: &str, content: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {

@@ -1,6 +1,6 @@
 //! Renders the periodically refreshed parts of the dashboard's service, edge and node pages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
@@ -48,7 +48,7 @@ fn image(spec: &TaskSpec) -> &str {
 }
 
 /// Renders a service's key facts and the progress of its update.
-pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn service(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let (service, problems) =
         tokio::try_join!(find_service(daemon, query.get("name")), problems::fetch(daemon))?;
     let (health, count) = problems::of_service(&problems, &service);
@@ -138,7 +138,7 @@ fn task_badge(task: &Task) -> (Health, &str) {
 }
 
 /// Renders a table of a service's tasks. Tasks whose desired state is `running` come first.
-pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let paths = (
         query.service_map_path(),
         format!("/mesh/v1/usage?service={}", percent_encode(query.get("name"))),
@@ -195,7 +195,7 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 }
 
 /// Renders the statuses and latencies of a service's proxied requests by task and by method.
-pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
     let row = |kind: &str, name: &str, requests: &EdgeRequests| {
         let [p50, p99, outcomes] = request_cells(Some(requests)).map(text);
@@ -227,7 +227,7 @@ pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> 
 ///
 /// The connected node knows the backends of a VIP only if the node is attached to the VIP's network. For other VIPs,
 /// the service's running tasks are listed instead.
-pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let service = find_service(daemon, query.get("name")).await?;
     let (vips, tasks): (Vec<Vip>, _) =
         tokio::try_join!(daemon.get("/mesh/v1/vips"), daemon.tasks(&service.id))?;
@@ -288,7 +288,7 @@ pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String>
 }
 
 /// Renders the last lines that a service's tasks have logged.
-pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let name = percent_encode(query.get("name"));
     let path = format!("/services/{name}/logs?frames=1&stdout=1&stderr=1&timestamps=1&details=1&tail=20");
     let (bytes, tasks) = tokio::try_join!(daemon.bytes(&path), daemon.tasks(query.get("name")))?;
@@ -329,7 +329,7 @@ pub async fn logs(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 }
 
 /// Renders an edge's traffic metrics for the selected period.
-pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let (map, wanted): (ServiceMap, _) = (daemon.get(&query.map_path()).await?, edge_query(&query.edge()));
     let Some(edge) = map.edges.iter().find(|edge| edge_query(edge) == wanted) else {
         return Ok(
@@ -365,7 +365,7 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 }
 
 /// Renders a table of the most recent flows between the caller and the target of a service map edge.
-pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let flows = daemon.flows(&query.edge()).await?;
     Ok(html! {
         @if flows.is_empty() { (empty("No tracked flows. Connections denied on the source node are not tracked.")) }
@@ -416,7 +416,7 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
 }
 
 /// Renders the result of `meshctl explain` for an edge.
-pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Html, String> {
     let Some((source, target)) = explain_arguments(daemon, &query.edge()).await? else {
         return Ok(empty(
             "This connection cannot be checked, because its source or target has no name.",
@@ -446,7 +446,7 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 }
 
 /// Renders the state, version and resource usage of each node.
-pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
+pub async fn nodes(daemon: &Daemon) -> Result<Html, String> {
     let running = format!("/tasks?{}", filters(&[("desired-state", "running")]));
     let (mut nodes, tasks, problems): (Vec<Node>, Vec<Task>, _) = tokio::try_join!(
         daemon.get("/nodes"),
@@ -503,7 +503,7 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
 }
 
 /// Renders the paths between all nodes, starting with those that need attention.
-fn path_table(nodes: &[NodePaths]) -> Markup {
+fn path_table(nodes: &[NodePaths]) -> Html {
     let health = |path: &PeerPath| match path.route {
         PathRoute::Direct if path.problems.is_empty() => Health::Good,
         PathRoute::Direct | PathRoute::Relayed => Health::Degraded,
@@ -531,7 +531,7 @@ fn path_table(nodes: &[NodePaths]) -> Markup {
 }
 
 /// Renders the paths and the findings of `meshctl doctor`.
-pub async fn doctor(daemon: &Daemon) -> Result<Markup, String> {
+pub async fn doctor(daemon: &Daemon) -> Result<Html, String> {
     let status: Status = daemon.get("/mesh/v1/cluster/diagnostics").await?;
     let paths: usize = status.paths.iter().map(|node| node.paths.len()).sum();
     Ok(html! {

@@ -1,6 +1,6 @@
 //! Shows the cluster's list of problems, from which every service and node takes its colour.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::service::Service;
 use mesh_api::map::MapEdge;
 use mesh_api::status::{Problem, Severity, Status, Subject, SubjectKind};
@@ -53,7 +53,7 @@ pub fn of_service(problems: &[Problem], service: &Service) -> (Health, String) {
 }
 
 /// Renders `subject` as a link to its page. `edges` are those of the service map.
-fn link(subject: &Subject, edges: &[MapEdge]) -> Markup {
+fn link(subject: &Subject, edges: &[MapEdge]) -> Html {
     let is_it = |edge: &&MapEdge| Subject::edge(&edge.caller.name, &edge.target.name, edge.port) == *subject;
     let target = match subject.kind {
         SubjectKind::Service => Some(service_link(&subject.name)),
@@ -66,7 +66,7 @@ fn link(subject: &Subject, edges: &[MapEdge]) -> Markup {
 }
 
 /// Renders the first [`SHOWN_MAX`] of `problems` with `item`, and the others in a collapsed list.
-fn abridged(problems: &[&Problem], item: impl Fn(&Problem) -> Markup) -> Markup {
+fn abridged(problems: &[&Problem], item: impl Fn(&Problem) -> Html) -> Html {
     let (first, rest) = problems.split_at(problems.len().min(SHOWN_MAX));
     html! {
         ul { @for problem in first { (item(problem)) } }
@@ -77,7 +77,7 @@ fn abridged(problems: &[&Problem], item: impl Fn(&Problem) -> Markup) -> Markup 
 }
 
 /// Renders `problems` with their consequences and next commands.
-pub fn list(problems: &[&Problem], edges: &[MapEdge]) -> Markup {
+pub fn list(problems: &[&Problem], edges: &[MapEdge]) -> Html {
     let consequence =
         |it: &Problem| html! { li { (link(&it.subject, edges)) " " span.detail { (it.cause) } } };
     abridged(problems, |problem| {
@@ -95,7 +95,7 @@ pub fn list(problems: &[&Problem], edges: &[MapEdge]) -> Markup {
 }
 
 /// Renders a card with `problems`, or nothing if there are none.
-pub fn card<'a>(problems: impl IntoIterator<Item = &'a Problem>, edges: &[MapEdge]) -> Markup {
+pub fn card<'a>(problems: impl IntoIterator<Item = &'a Problem>, edges: &[MapEdge]) -> Html {
     let problems = Vec::from_iter(problems);
     let title = if problems.iter().all(|it| it.severity == Severity::Advice) {
         "Advice"

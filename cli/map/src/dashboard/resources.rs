@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::certificate::Certificate;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service};
 use mesh_api::mesh::{ClusterVolume, ClusterVolumes, StackRevision, StackStatus};
@@ -18,7 +18,7 @@ use crate::summary::Health;
 const REVISIONS_MAX: usize = 5;
 
 /// Renders the latest revisions of each stack, the newest first.
-pub async fn revisions(daemon: &Daemon) -> Result<Markup, String> {
+pub async fn revisions(daemon: &Daemon) -> Result<Html, String> {
     let services: Vec<Service> = daemon.get("/services").await?;
     let stacks: BTreeSet<_> = services
         .iter()
@@ -63,7 +63,7 @@ pub async fn revisions(daemon: &Daemon) -> Result<Markup, String> {
 }
 
 /// Renders each node's copy of each volume.
-pub async fn volumes(daemon: &Daemon) -> Result<Markup, String> {
+pub async fn volumes(daemon: &Daemon) -> Result<Html, String> {
     let (listed, problems): (ClusterVolumes, _) =
         tokio::try_join!(daemon.get("/mesh/v1/volumes"), problems::fetch(daemon))?;
     let row = |volume: &ClusterVolume| {
@@ -89,7 +89,7 @@ pub async fn volumes(daemon: &Daemon) -> Result<Markup, String> {
 }
 
 /// Renders the certificates of the HTTPS routes.
-pub async fn certificates(daemon: &Daemon) -> Result<Markup, String> {
+pub async fn certificates(daemon: &Daemon) -> Result<Html, String> {
     let (all, problems): (Vec<Certificate>, _) =
         tokio::try_join!(daemon.get("/mesh/v1/certificates"), problems::fetch(daemon))?;
     let row = |it: &Certificate| {

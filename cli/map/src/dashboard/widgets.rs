@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use mesh_api::engine::service::Service;
 use mesh_api::human::human_duration;
 use mesh_api::map::{MapEdge, MapParty, Utilization};
@@ -112,7 +112,7 @@ pub fn service_link(name: &str) -> String {
 }
 
 /// Renders the name of a caller or target. A service's name links to its page.
-pub fn party(party: &MapParty) -> Markup {
+pub fn party(party: &MapParty) -> Html {
     html! { @if party.is_service() { a href=(service_link(&party.name)) { (party.name) } } @else { (party.name) } }
 }
 
@@ -172,17 +172,17 @@ pub fn update_state(service: &Service) -> Option<&'static str> {
     })
 }
 
-pub fn badge(health: Health, text: &str) -> Markup {
+pub fn badge(health: Health, text: &str) -> Html {
     html! { span.badge.(health.name()) { (text) } }
 }
 
 /// Renders the placeholder for a metric that has not been measured.
-pub fn unmeasured() -> Markup {
+pub fn unmeasured() -> Html {
     html! { span.unmeasured { (NOT_MEASURED) } }
 }
 
 /// Renders a metric that may not have been measured.
-pub fn optional(metric: Option<impl ToString>) -> Markup {
+pub fn optional(metric: Option<impl ToString>) -> Html {
     metric.map_or_else(unmeasured, |metric| text(metric.to_string()))
 }
 
@@ -193,7 +193,7 @@ pub fn bytes(count: u64) -> String {
 
 /// Renders the used share of a resource as a bar with a caption.
 #[expect(clippy::cast_precision_loss, reason = "three digits are displayed")]
-pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Markup {
+pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Html {
     let Some(Utilization { used, capacity }) = usage.filter(|it| it.capacity != 0) else {
         return unmeasured();
     };
@@ -205,7 +205,7 @@ pub fn meter(usage: Option<Utilization>, is_bytes: bool) -> Markup {
 }
 
 /// Renders an RFC 3339 time as its age.
-pub fn age(time: &str) -> Markup {
+pub fn age(time: &str) -> Html {
     let seconds = time
         .parse()
         .map(|then| Timestamp::now().duration_since(then).as_secs());
@@ -213,25 +213,25 @@ pub fn age(time: &str) -> Markup {
 }
 
 /// Renders an HTML tile that shows `caption`, and `value` in a large font.
-pub fn tile(caption: &str, value: &Markup) -> Markup {
+pub fn tile(caption: &str, value: &Html) -> Html {
     html! { div.tile { dt { (caption) } dd { (value) } } }
 }
 
-pub fn error(message: &str) -> Markup {
+pub fn error(message: &str) -> Html {
     html! { p.notice.failing role="alert" { (message) } }
 }
 
-pub fn warnings(warnings: &[String]) -> Markup {
+pub fn warnings(warnings: &[String]) -> Html {
     html! { @for warning in warnings { p.notice.degraded { strong { "Incomplete: " } (warning) } } }
 }
 
-pub fn empty(text: &str) -> Markup {
+pub fn empty(text: &str) -> Html {
     html! { p.empty { (text) } }
 }
 
 /// Renders an HTML table. On a narrow screen, each row is shown as a block, and each cell is labelled with its column
 /// heading.
-pub fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+pub fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [Html; N]>) -> Html {
     html! {
         table {
             thead { tr { @for heading in headings { th scope="col" { (heading) } } } }
@@ -241,12 +241,12 @@ pub fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item =
 }
 
 /// Renders plain text as HTML for use in a table cell.
-pub fn text(text: impl maud::Render) -> Markup {
-    text.render()
+pub fn text(text: impl maud::ToHtml) -> Html {
+    text.to_html()
 }
 
 /// Renders an HTML table with one row per service map edge.
-pub fn edge_table(edges: &[&MapEdge]) -> Markup {
+pub fn edge_table(edges: &[&MapEdge]) -> Html {
     let row = |edge: &MapEdge| {
         let Summary {
             port,

@@ -304,8 +304,7 @@ fn resolve_local_source(source: &str, follow_link: bool) -> Result<(PathBuf, Str
     };
     let name = named
         .file_name()
-        .map(|name| name.to_string_lossy().into_owned())
-        .unwrap_or_default();
+        .map_or_default(|name| name.to_string_lossy().into_owned());
     let follow = follow_link || source.ends_with('/') || selects_contents(source);
     let source_metadata = if follow {
         fs::metadata(given)

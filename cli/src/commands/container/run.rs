@@ -221,11 +221,11 @@ fn published(texts: &[String]) -> Result<BTreeMap<String, Vec<Value>>, CliError>
     for text in texts {
         let invalid = |reason| CliError::Usage(format!("invalid --publish {text:?}: {reason}"));
         let ShortForm { address, ports } = publish::parse_short(text).map_err(invalid)?;
-        let ip = address.map(|address| address.to_string()).unwrap_or_default();
+        let ip = address.map_or_default(|address| address.to_string());
         for port in ports {
             // An empty host port makes the engine choose a free port.
             let number = Some(port.published_port).filter(|number| *number != 0);
-            let number = number.map(|number| number.to_string()).unwrap_or_default();
+            let number = number.map_or_default(|number| number.to_string());
             let target = format!("{}/{}", port.target_port, port.protocol);
             all.entry(target)
                 .or_default()

@@ -72,7 +72,6 @@ fn line(step: &Progress) -> String {
     };
     let detail = step.progress_detail.filter(|detail| detail.total > 0);
     let detail = detail
-        .map(|detail| format!(" {}/{}", decimal_size(detail.current), decimal_size(detail.total)))
-        .unwrap_or_default();
+        .map_or_default(|detail| format!(" {}/{}", decimal_size(detail.current), decimal_size(detail.total)));
     format!("{subject}{}{detail}", step.status)
 }

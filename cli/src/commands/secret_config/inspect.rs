@@ -98,12 +98,7 @@ fn pretty(kind: ContentKind, content: &Content) -> String {
 
 /// Decodes a config's base64 data as UTF-8, replacing invalid sequences.
 fn text(content: &Content) -> String {
-    let data = content
-        .spec
-        .data
-        .as_ref()
-        .map(|data| data.0.as_str())
-        .unwrap_or_default();
+    let data = content.spec.data.as_ref().map_or_default(|data| data.0.as_str());
     let bytes = STANDARD.decode(data).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }

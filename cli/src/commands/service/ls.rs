@@ -88,8 +88,8 @@ fn row(service: &Service, fields: &[(&'static str, &'static str)], args: &ListAr
             replicas(service),
             args.image(&service.pinned_image()),
             ports_column(service),
-            schedule.map(|it| it.describe_next(now)).unwrap_or_default(),
-            schedule.map(|it| it.describe_last(now)).unwrap_or_default(),
+            schedule.map_or_default(|it| it.describe_next(now)),
+            schedule.map_or_default(|it| it.describe_last(now)),
         ],
     )
 }

@@ -335,7 +335,7 @@ impl Page {
             ("Secrets:", secrets.collect()),
         ] {
             let files = files.into_iter().map(|(file, name)| {
-                let target = file.map(|file| file.name.as_str()).unwrap_or_default();
+                let target = file.map_or_default(|file| file.name.as_str());
                 format!(" Target:\t{target}\n  Source:\t{name}")
             });
             self.section(heading, files);

@@ -60,8 +60,7 @@ pub fn limit_host_path_creation(stack: &mut Stack, deployed: &Deployed) {
         let current = deployed
             .containers
             .get(&spec.name)
-            .map(|it| it.mounts.as_slice())
-            .unwrap_or_default();
+            .map_or_default(|it| it.mounts.as_slice());
         let mounts = spec
             .task_template
             .container_spec

@@ -48,7 +48,7 @@ pub struct RollbackArgs {
 /// Restores a revision in one transaction, and waits for it unless `--detach` is set.
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = args.stack.find()?;
-    let to = args.to.map(|it| it.to_string()).unwrap_or_default();
+    let to = args.to.map_or_default(|it| it.to_string());
     let path = format!(
         "{}/rollback?to={to}&noResolveImage={}",
         stack_path(&name),

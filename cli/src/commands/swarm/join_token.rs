@@ -69,6 +69,6 @@ pub async fn join_command(client: &Client, manager: bool) -> Result<String, CliE
     let token = token(client, manager).await?;
     let swarm = client.info().await?.swarm;
     let node = client.node(&swarm.node_id).await?;
-    let addr = node.manager_status.map(|status| status.addr).unwrap_or_default();
+    let addr = node.manager_status.map_or_default(|status| status.addr);
     Ok(format!("meshctl swarm join --token {token} {addr}"))
 }

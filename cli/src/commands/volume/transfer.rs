@@ -80,7 +80,7 @@ pub struct RestoreArgs {
 }
 
 fn encode(node: Option<&String>) -> String {
-    node.map(|node| percent_encode(node)).unwrap_or_default()
+    node.map_or_default(|node| percent_encode(node))
 }
 
 fn is_stale(volume: &ClusterVolume) -> bool {

@@ -141,7 +141,7 @@ fn check_file(name: &str, contents: &str) -> Result<(), &'static str> {
 /// All snapshots of a backup have the same time and host, so this policy deletes a backup completely or not at all.
 /// Unlike `--keep-daily`, it also gives an intruder's snapshots no way to displace recent backups.
 pub fn prune_command(store: &Store, settings: &BackupSettings) -> String {
-    let cluster = store.cluster().map(|it| it.id.to_string()).unwrap_or_default();
+    let cluster = store.cluster().map_or_default(|it| it.id.to_string());
     let days = settings.days_kept();
     format!("restic forget --host {HOST_PREFIX}{cluster} --group-by host --keep-within {days}d --prune")
 }
@@ -178,7 +178,7 @@ pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
         } else {
             String::new()
         },
-        next_run: next_run.map(time_text).unwrap_or_default(),
+        next_run: next_run.map_or_default(time_text),
         running: backups.running.as_ref().map(run),
         last_run: backups.last_run.as_ref().map(run),
         is_rehearsal: store.is_rehearsal(),

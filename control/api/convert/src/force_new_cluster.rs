@@ -22,11 +22,9 @@ pub fn show(cluster: &ForcedCluster) -> NewCluster {
     let dropped = dropped.iter().map(|(raft_id, addr)| {
         let node = node_of(*raft_id);
         DroppedManager {
-            node_id: node.map(|node| node.id.to_string()).unwrap_or_default(),
-            hostname: node
-                .map(|node| node.description.hostname.clone())
-                .unwrap_or_default(),
-            addr: addr.map(|addr| addr.to_string()).unwrap_or_default(),
+            node_id: node.map_or_default(|node| node.id.to_string()),
+            hostname: node.map_or_default(|node| node.description.hostname.clone()),
+            addr: addr.map_or_default(|addr| addr.to_string()),
         }
     });
     NewCluster {

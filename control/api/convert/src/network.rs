@@ -235,8 +235,7 @@ pub fn show(network: &Network) -> WireNetwork {
                 ip_range: network
                     .spec
                     .ip_range
-                    .map(|range| range.cidr.to_string())
-                    .unwrap_or_default(),
+                    .map_or_default(|range| range.cidr.to_string()),
                 gateway: network.gateway.to_string(),
                 ..IpamConfig::default()
             }],

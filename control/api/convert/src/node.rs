@@ -67,10 +67,7 @@ impl View {
     pub fn new(peers: Peers, store: &Store) -> Self {
         Self {
             peers,
-            roots: store
-                .cluster()
-                .map(|cluster| TrustRoots::of(cluster))
-                .unwrap_or_default(),
+            roots: store.cluster().map_or_default(|cluster| TrustRoots::of(cluster)),
         }
     }
 }

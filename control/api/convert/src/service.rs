@@ -375,7 +375,7 @@ fn show_endpoint(service: &Service, written: &WireSpec, store: &Store) -> Endpoi
                 && [0, port.published_port].contains(&it.published_port)
         });
         PortConfig {
-            name: wanted.map(|it| it.name.clone()).unwrap_or_default(),
+            name: wanted.map_or_default(|it| it.name.clone()),
             ..port
         }
     };

@@ -27,11 +27,7 @@ pub fn show_update(update: &UpdateStatus) -> WireUpdate {
         started_at: Some(time_text(update.started_at)),
         completed_at: update.completed_at.map(time_text),
         message: update.message.clone(),
-        canary_analysis: update
-            .analysis
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        canary_analysis: update.analysis.as_ref().map_or_default(ToString::to_string),
         canary_withdrawn: update
             .analysis
             .as_ref()

@@ -31,7 +31,7 @@ pub fn show(task: &Task, store: &Store) -> WireTask {
         spec: show_task(&task.spec),
         service_id: task.service.to_string(),
         slot: slot(task),
-        node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
+        node_id: task.node.map_or_default(|node| node.to_string()),
         status: show_status(task, store),
         desired_state: desired_state_name(task).to_owned(),
         generic_resources: generic::show(&task.generic),

@@ -82,8 +82,7 @@ pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
         hour: edge
             .target
             .service()
-            .map(|_| Minutes::of(history, now, &edge))
-            .unwrap_or_default(),
+            .map_or_default(|_| Minutes::of(history, now, &edge)),
         is_http,
         edge,
     };

@@ -40,8 +40,7 @@ impl BackupApi {
             .cluster
             .info()
             .cluster
-            .map(|id| id.to_string())
-            .unwrap_or_default();
+            .map_or_default(|id| id.to_string());
         let cgroup_parent = self.docker.backend.cgroup_parent();
         let launcher: Launcher = Arc::new(move |repository, hostname| {
             mesh_runtime::restic::command(repository, hostname, &cgroup_parent)

@@ -32,7 +32,7 @@ pub fn show(store: &Store) -> EncryptionStatus {
     waiting.sort();
     EncryptionStatus {
         stage: stage.name().to_owned(),
-        reason: reason.map(|reason| reason.to_string()).unwrap_or_default(),
+        reason: reason.map_or_default(|reason| reason.to_string()),
         waiting,
         down_nodes: down
             .into_iter()

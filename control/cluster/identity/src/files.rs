@@ -204,7 +204,7 @@ impl IdentityDir {
 /// Returns the checksum line that is appended to a PEM file. It detects bit flips that would still yield a parsable
 /// certificate. PEM parsers ignore the line.
 fn checksum_line(text: &str) -> String {
-    format!("{CHECKSUM_PREFIX}{:x}\n", Sha256::digest(text))
+    format!("{CHECKSUM_PREFIX}{}\n", hex::encode(Sha256::digest(text)))
 }
 
 fn invalid_contents(reason: &str) -> IdentityError {

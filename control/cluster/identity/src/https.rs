@@ -12,6 +12,7 @@ use mesh_model::object::{HttpsKeys, Issued, Issuer, renewal_time};
 use mesh_model::route::Host;
 use mesh_model::secret::SecretString;
 use mesh_model::time::Timestamp;
+use mesh_tls::provider;
 use rcgen::{CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +22,6 @@ use x509_parser::extensions::GeneralName;
 use crate::authority::{CertificateAuthority, new_key, root_params, set_validity};
 use crate::certificate::RootCertificate;
 use crate::error::IdentityError;
-use crate::tls::provider;
 use crate::user_authority::leaf_params;
 
 /// Validity period of a certificate from the internal CA.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use mesh_tls::provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -19,7 +20,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfi
 
 use crate::certificate::PeerIdentity;
 use crate::error::IdentityError;
-use crate::tls::{ALPN, NodeIdentity, provider, verify_client, verify_server, verify_tls13_signatures};
+use crate::tls::{ALPN, NodeIdentity, verify_client, verify_server, verify_tls13_signatures};
 use crate::trust::TrustBundle;
 
 /// A node's TLS certificate and trusted roots, which can be replaced without rebuilding the rustls configurations.

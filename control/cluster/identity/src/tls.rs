@@ -4,13 +4,13 @@
 //! `swarm-manager`. A certificate contains only the name of its own role, so host name verification also verifies the
 //! server's role.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use mesh_model::spec::Role;
+use mesh_tls::provider;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SigningKey};
@@ -25,22 +25,6 @@ use crate::renewal::UnixSeconds;
 use crate::token::RootDigest;
 
 pub(crate) const ALPN: &[u8] = b"h2";
-
-/// Installs ring as the process-wide rustls crypto provider. Call this at the start of `main`. Later calls have no
-/// effect.
-pub fn install_crypto_provider() {
-    if CryptoProvider::get_default().is_none() {
-        // Ignore the error, which only means that another thread has just installed the same provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    }
-}
-
-/// Returns the ring crypto provider. It is cached because every handshake needs it.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
-    Arc::clone(&PROVIDER)
-}
 
 /// Returns the TLS server name that is valid for nodes with the given role.
 pub fn server_name(role: Role) -> ServerName<'static> {

@@ -11,6 +11,7 @@ use mesh_model::id::ClusterId;
 use mesh_model::name::Name;
 use mesh_model::secret::SecretString;
 use mesh_model::user::Users;
+use mesh_tls::provider;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -21,7 +22,6 @@ use crate::authority::{
 };
 use crate::certificate::{RootCertificate, digest};
 use crate::error::IdentityError;
-use crate::tls::provider;
 
 /// The root certificate and private key of a cluster's user CA.
 #[derive(Debug)]

@@ -290,7 +290,7 @@ impl<'a> Term<'a> {
             source,
             held,
         };
-        Some(event).filter(|_| self.sessions.contains_key(&session))
+        self.sessions.contains_key(&session).then_some(event)
     }
 
     /// Passes `event` to the `Leader` state machine and executes the resulting actions. If sending to an agent fails,

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use mesh_identity::tls::{NodeIdentity, install_crypto_provider};
+use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{
     CertificateAuthority, CertificateRequest, NODE_CERTIFICATE_VALIDITY, ReloadableTls, TrustBundle,
 };
@@ -11,7 +11,7 @@ use mesh_model::spec::Role;
 
 /// Returns the TLS identity of the only manager of a new cluster.
 pub(crate) fn manager_tls() -> ReloadableTls {
-    install_crypto_provider();
+    mesh_tls::install_provider();
     let cluster = ClusterId::from_bits(1);
     let authority = CertificateAuthority::create(cluster, SystemTime::now()).unwrap();
     let request = CertificateRequest::create().unwrap();

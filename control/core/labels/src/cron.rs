@@ -8,7 +8,7 @@ use croner::{
 };
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneTransition};
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 use crate::value::{Value, ValueError, excerpt};
 
@@ -120,14 +120,14 @@ pub(crate) fn time_zone(value: Value) -> Result<TimeZone, ValueError> {
 
 /// An adapter between croner and jiff 0.2. The adapter that croner provides requires jiff 1.
 #[derive(Clone)]
-struct LocalTime(Zoned);
+struct LocalTime(ZonedDateTime);
 
 impl LocalTime {
     fn new(second: u64, zone: &TimeZone) -> Option<Self> {
         Some(Self(
             Timestamp::from_second(second.try_into().ok()?)
                 .ok()?
-                .to_zoned(zone.clone()),
+                .to_zoned_datetime(zone.clone()),
         ))
     }
 
@@ -154,7 +154,7 @@ impl LocalTime {
             0,
         )
         .ok()?;
-        let found = self.0.time_zone().to_ambiguous_zoned(time);
+        let found = self.0.time_zone().to_ambiguous_zoned_datetime(time);
         let earlier = Self(found.clone().earlier().ok()?);
         Some(match found.offset() {
             AmbiguousOffset::Gap { .. } if time.year().abs_diff(self.0.year()) > GAP_YEARS_MAX => {

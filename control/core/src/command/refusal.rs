@@ -101,7 +101,7 @@ pub enum Refusal {
     #[error(
         "this change opens access: {}. Keep the restrictions, or confirm the change with meshctl's --confirm-opening{}",
         openings.join("; "),
-        version.map(|it| format!(" or the service label {}={it}", mesh_model::label::CONFIRM_OPENING)).unwrap_or_default()
+        version.map_or_default(|it| format!(" or the service label {}={it}", mesh_model::label::CONFIRM_OPENING))
     )]
     Opens {
         openings: Vec<String>,
@@ -260,7 +260,7 @@ pub enum Refusal {
         "cannot finish the root rotation: {} nodes still have a certificate from the old root (one of them \
          is {}). Nodes renew their certificates when they are reachable; remove lost nodes with `node rm`",
         nodes.len(),
-        nodes.first().map(ToString::to_string).unwrap_or_default()
+        nodes.first().map_or_default(ToString::to_string)
     )]
     RootNeeded {
         /// The nodes whose certificates were signed by the old root.

@@ -168,7 +168,7 @@ pub fn set_up(
 ) -> Result<Transaction, Refusal> {
     check_writable(store)?;
     check_settings(&settings, now)?;
-    let old = store.backups().map(|it| Backups::clone(it)).unwrap_or_default();
+    let old = store.backups().map_or_default(|it| Backups::clone(it));
     let mut next = if old.repository.location == repository.location {
         old
     } else {

@@ -16,8 +16,7 @@ use crate::store::Store;
 pub fn default_mode(store: &Store) -> Mode {
     store
         .cluster()
-        .map(|cluster| cluster.spec.labels.parsed().default_policy)
-        .unwrap_or_default()
+        .map_or_default(|cluster| cluster.spec.labels.parsed().default_policy)
 }
 
 /// Returns the ID of a service's network policy in the BPF maps. The ID consists of the low 63 bits of the service ID,

@@ -79,7 +79,7 @@ fn intersection(one: &[Rule], other: &[Rule]) -> Vec<Rule> {
 
 /// Explains why a task with `spec` must wait for the end of the rehearsal, if it must.
 pub(crate) fn wait_reason(store: &Store, spec: &TaskSpec) -> Option<String> {
-    let options = Some(&spec.container.options).filter(|_| store.is_rehearsal())?;
+    let options = store.is_rehearsal().then_some(&spec.container.options)?;
     let escapes = |name: &&String| ESCAPING_CAPABILITIES.contains(&name.trim_start_matches("CAP_"));
     let mut ways = Vec::from_iter(options.host_network.then(|| "the host network".to_owned()));
     ways.extend(options.privileged.then(|| "its privileges".to_owned()));

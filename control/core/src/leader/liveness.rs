@@ -284,9 +284,7 @@ impl Liveness {
         self.restarting.remove(&node);
         self.booting.remove(&node);
         let before = self.sessions.get(&node).filter(|session| session.id == id);
-        let unschedulable_reason = before
-            .map(|session| session.unschedulable_reason.clone())
-            .unwrap_or_default();
+        let unschedulable_reason = before.map_or_default(|session| session.unschedulable_reason.clone());
         let has_reported = before.is_some_and(|session| session.has_reported);
         let old = self.sessions.insert(
             node,

@@ -216,7 +216,7 @@ fn write(draft: &mut Draft<'_>, id: TaskId, status: &TaskStatus) {
         .task(id)
         .filter(|task| supersedes(status, &task.status))
     {
-        let runs = Some(draft.now()).filter(|_| status.state == TaskState::Running);
+        let runs = (status.state == TaskState::Running).then_some(draft.now());
         let running_at = task.running_at.or(runs);
         let unrecorded_restarts = status.restarts().saturating_sub(task.status.restarts());
         let mut task = Task {

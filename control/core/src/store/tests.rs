@@ -527,7 +527,7 @@ fn random_writes(store: &Store, entropy: &mut Seeded) -> Vec<Write> {
         }
         object.status.state = [TaskState::Pending, TaskState::Running, TaskState::Failed]
             [usize::try_from(entropy.below(3)).unwrap()];
-        object.node = Some(NodeId::from_bits(1)).filter(|_| entropy.below(2) == 0);
+        object.node = (entropy.below(2) == 0).then_some(NodeId::from_bits(1));
         writes.push(Write::Put {
             object: object.into(),
             expect,

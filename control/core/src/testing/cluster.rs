@@ -352,7 +352,7 @@ impl VirtualCluster {
         if roll >= self.loss / 2 {
             match self.apply(&transaction) {
                 Ok((index, changes)) => {
-                    settled = Some(index).filter(|_| roll >= self.loss);
+                    settled = (roll >= self.loss).then_some(index);
                     self.step(Event::Committed { index, changes });
                 }
                 Err(_) => self.conflicts += 1,

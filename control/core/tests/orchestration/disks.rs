@@ -150,7 +150,7 @@ impl Scenario {
                 Ok(self.backup = Some((self.cluster.store.clone(), self.lives.clone()))),
             ),
             (19, _) => ("restore", Ok(self.restore())),
-            (20, _) => ("use", self.use_copy(name, Some(node).filter(|_| amount > 0))),
+            (20, _) => ("use", self.use_copy(name, (amount > 0).then_some(node))),
             (21, _) => ("move", self.move_volume(name, node)),
             (22, _) => ("new leader", Ok(self.cluster.new_leader())),
             _ => ("change the loss", Ok(self.cluster.loss = [0, 0, 30][amount])),

@@ -40,8 +40,7 @@ fn help_and_default(arg: &Arg) -> (String, String) {
     let help = arg
         .get_long_help()
         .or(arg.get_help())
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     let parts = help
         .split_once(" [default: ")
         .and_then(|(summary, rest)| Some((summary, rest.split_once(']')?)));
@@ -95,8 +94,7 @@ fn meshd_reference_page_is_current() {
         let flag = arg.get_long().unwrap();
         let variable = arg
             .get_env()
-            .map(|name| format!("`{}`", name.display()))
-            .unwrap_or_default();
+            .map_or_default(|name| format!("`{}`", name.display()));
         let key = keys
             .take(&arg.get_id().as_str().replace('_', "-"))
             .map(|key| format!("`{key}`"));
@@ -107,10 +105,7 @@ fn meshd_reference_page_is_current() {
             key.unwrap_or_default(),
             default,
         ]);
-        let short = arg
-            .get_short()
-            .map(|short| format!("-{short}, "))
-            .unwrap_or_default();
+        let short = arg.get_short().map_or_default(|short| format!("-{short}, "));
         sections.push(format!("### `--{flag}`\n\n`{short}{arg}`: {help}"));
     }
     let stop_tasks = command

@@ -183,8 +183,7 @@ impl ContainerBackend for Daemon {
 
     fn health_history(&self, task: TaskId) -> HealthHistory {
         self.member()
-            .map(|member| member.agent().outbox.health_history(task))
-            .unwrap_or_default()
+            .map_or_default(|member| member.agent().outbox.health_history(task))
     }
 
     fn images(&self) -> Arc<dyn Images> {
@@ -230,9 +229,7 @@ impl ObserveBackend for Daemon {
     }
 
     fn monitor(&self) -> Monitor {
-        self.member()
-            .map(|member| member.job_host.monitor())
-            .unwrap_or_default()
+        self.member().map_or_default(|member| member.job_host.monitor())
     }
 
     async fn paths(&self) -> Result<Vec<PeerPath>, ApiError> {

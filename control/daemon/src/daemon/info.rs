@@ -40,9 +40,7 @@ impl Daemon {
             cluster: membership.as_ref().map(|membership| membership.cluster),
             role: member.as_deref().map(effective_role),
             addr: membership.as_ref().map(|membership| membership.advertise_addr),
-            managers: membership
-                .map(|membership| membership.managers)
-                .unwrap_or_default(),
+            managers: membership.map_or_default(|membership| membership.managers),
             hostname: hostname(),
             running_tasks: member.map_or(0, |member| member.agent().state.borrow().running),
         }

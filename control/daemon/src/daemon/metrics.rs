@@ -77,8 +77,7 @@ impl Daemon {
         let (node, member) = (self.info(), self.member().ok());
         let tasks = member
             .as_ref()
-            .map(|member| member.agent().outbox.task_counts())
-            .unwrap_or_default();
+            .map_or_default(|member| member.agent().outbox.task_counts());
         let config = &self.inner.config;
         let backups = node.node.filter(|_| node.role == Some(Role::Manager));
         let backups = backups.map(|node| LocalBackups {

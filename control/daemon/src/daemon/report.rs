@@ -80,7 +80,7 @@ impl Daemon {
         let gateway = self.inner.config.describer.engine().gateway;
         let unready = member.gateway().readiness_problem().map(|cause| (None, cause));
         for (entry, cause) in gateway.iter().flat_map(GatewayStatus::findings).chain(unready) {
-            let subject = entry.map(|it| SubjectKind::Route.named(it)).unwrap_or_default();
+            let subject = entry.map_or_default(|it| SubjectKind::Route.named(it));
             problems.push(Problem::new(Kind::Gateway, Critical, cause, "meshctl route ls").of(subject));
         }
         problems.extend(match proxy {

@@ -94,7 +94,7 @@ impl ImagesRpc for FakeManager {
         let breaks = |left: u32| left.checked_sub(1);
         let breaks = self
             .breaks
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, breaks)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, breaks)
             .is_ok();
         let end = breaks.then(|| Err(Status::unavailable("the leader is gone")));
         let pieces = [Ok(Piece {

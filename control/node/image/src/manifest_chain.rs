@@ -116,9 +116,7 @@ impl ManifestChain {
 /// Returns the operating system and architecture of each manifest in the image index `document`. The result is empty if
 /// the document is not an index.
 pub fn platforms(document: &str) -> Vec<(String, String)> {
-    let manifests = serde_json::from_str::<Document>(document)
-        .map(|it| it.manifests)
-        .unwrap_or_default();
+    let manifests = serde_json::from_str::<Document>(document).map_or_default(|it| it.manifests);
     manifests
         .into_iter()
         .filter_map(|descriptor| descriptor.platform())

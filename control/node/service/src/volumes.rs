@@ -23,8 +23,7 @@ fn volume(node: &NodeService, request: &VolumeRequest) -> Result<NamedVolume, Se
     let name = request
         .volume
         .as_ref()
-        .map(|volume| volume.name.clone())
-        .unwrap_or_default();
+        .map_or_default(|volume| volume.name.clone());
     // Report a node that is still starting as unavailable, so that the leader repeats the call.
     let runtime = node
         .backend

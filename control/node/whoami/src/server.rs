@@ -110,10 +110,16 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
             None => std::future::pending().await,
         }
     };
+    let echo_ipv6 = async {
+        match &ipv6_echo {
+            Some(socket) => udp::echo_ipv6(socket, &identity).await,
+            None => std::future::pending::<!>().await,
+        }
+    };
     tokio::select! {
         done = server.accept(listener, stop) => done.map(|()| ExitCode::SUCCESS),
         failed = udp::echo(&echo, &identity) => failed.map(|()| ExitCode::FAILURE),
-        Some(never) = async { Some(udp::echo_ipv6(ipv6_echo.as_ref()?, &identity).await) } => match never {},
+        never = echo_ipv6 => match never {},
         () = exit => Ok(ExitCode::from(options.exit_code)),
     }
 }

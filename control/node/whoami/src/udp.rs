@@ -3,7 +3,6 @@
 //! Each reply is sent from the address at which the request arrived. Otherwise, routing would choose the source address
 //! for the wildcard socket, and the client could discard the reply.
 
-use std::convert::Infallible;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
@@ -65,7 +64,7 @@ pub fn bind_ipv6(port: u16) -> io::Result<UdpSocket> {
 }
 
 /// Does the work of [`echo`] for IPv6. A task has one IPv6 address for its clients, so routing chooses the right source.
-pub async fn echo_ipv6(socket: &UdpSocket, identity: &Identity) -> Infallible {
+pub async fn echo_ipv6(socket: &UdpSocket, identity: &Identity) -> ! {
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         if let Ok((length, client)) = socket.recv_from(&mut buffer).await {

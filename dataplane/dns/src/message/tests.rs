@@ -236,7 +236,7 @@ fn upstream_answer() -> Message {
     message.add_answers([
         record(RData::CNAME(CNAME(name("alias.example.")))),
         record(RData::MX(MX::new(10, name("mail.alias.example.")))),
-        record(RData::TXT(TXT::new(vec!["some text".to_owned()]))),
+        record(RData::TXT(TXT::try_from("some text".to_owned()).unwrap())),
         record(RData::Unknown {
             code: RecordType::Unknown(65280),
             rdata: NULL::with(vec![1, 2, 3]),

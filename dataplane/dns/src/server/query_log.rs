@@ -55,10 +55,8 @@ impl QueryLog {
         let first_query = message.queries.first();
         let entry = AnsweredQuery {
             task: task(),
-            name: first_query.map(|query| query.name.to_ascii()).unwrap_or_default(),
-            kind: first_query
-                .map(|query| query.query_type.to_string())
-                .unwrap_or_default(),
+            name: first_query.map_or_default(|query| query.name.to_ascii()),
+            kind: first_query.map_or_default(|query| query.query_type.to_string()),
             code: code_text(message.metadata.response_code),
             answers: message
                 .answers

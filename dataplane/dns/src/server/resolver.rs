@@ -156,8 +156,7 @@ impl Resolver {
     /// Returns the tasks that have recently exceeded a DNS limit.
     pub fn limited_tasks(&self) -> Vec<LimitedTask> {
         self.table()
-            .map(|index| self.rejections.recent(index.clients()))
-            .unwrap_or_default()
+            .map_or_default(|index| self.rejections.recent(index.clients()))
     }
 
     /// Acquires a permit for the task at `source`, or records the rejection.
@@ -327,7 +326,7 @@ impl Resolver {
     fn task(&self, source: IpAddr) -> String {
         let table = self.table();
         let client = table.as_ref().and_then(|table| table.client(source));
-        client.map(|client| client.task.clone()).unwrap_or_default()
+        client.map_or_default(|client| client.task.clone())
     }
 }
 

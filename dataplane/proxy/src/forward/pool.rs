@@ -412,9 +412,7 @@ impl Task {
         is_http2: bool,
         target: Target<'_>,
     ) -> io::Result<Sender> {
-        let unused = owner(target, is_http2)
-            .map(|it| it.closed.child_token())
-            .unwrap_or_default();
+        let unused = owner(target, is_http2).map_or_default(|it| it.closed.child_token());
         let executor = Executor {
             task: Arc::clone(self),
             unused,

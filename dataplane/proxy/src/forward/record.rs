@@ -353,11 +353,7 @@ impl Record {
             })));
         }
         if let Some(start) = &self.log {
-            let task = self
-                .task
-                .as_ref()
-                .map(|name| format!(" task={name}"))
-                .unwrap_or_default();
+            let task = self.task.as_ref().map_or_default(|name| format!(" task={name}"));
             // nginx logs 499 for a request that the client has cancelled.
             let (status, bytes, millis) = (status.unwrap_or(499), self.response_bytes, elapsed.as_millis());
             Line::Access(format!("{start}{task} status={status} bytes={bytes} ms={millis}")).log();

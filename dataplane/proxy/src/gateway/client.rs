@@ -204,7 +204,7 @@ impl Keys {
         let receive = async {
             loop {
                 bytes += size_of::<Reply>() + mesh_encoding::encoded_len(&reply);
-                match Some(reply).filter(|_| bytes <= KEYS_BYTES_MAX) {
+                match (bytes <= KEYS_BYTES_MAX).then_some(reply) {
                     Some(Reply::Certificate(host, certificate)) => {
                         keys.certificates.insert(host, certificate);
                     }

@@ -17,7 +17,7 @@ use crate::forward::headers;
 use crate::serve::response::{Response, boxed};
 
 /// Minimum size of a response that is compressed, in bytes.
-const COMPRESSED_MIN: u16 = 1024;
+const COMPRESSED_MIN: u64 = 1024;
 /// The end of a compressed response's entity tag. A strong tag promises identical bytes (RFC 9110, section 8.8.1), so it
 /// has to change, and a weak tag would never satisfy `If-Match`.
 const TAG_END: &str = "-mesh-gzip\"";

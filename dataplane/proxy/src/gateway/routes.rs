@@ -235,19 +235,14 @@ impl Routes {
 
     fn set_service(&mut self, name: String, mut source: protocol::Service) {
         let old = self.services.get(&name).cloned();
-        let balancer = old
-            .as_ref()
-            .map(|old| Arc::clone(&old.balancer))
-            .unwrap_or_default();
+        let balancer = old.as_ref().map_or_default(|old| Arc::clone(&old.balancer));
         let upstream = std::mem::take(&mut source.upstream);
         if old.as_ref().is_some_and(|old| *old.source == source) {
             return balancer.update(upstream);
         }
         let (source, latest) = (
             Arc::new(source),
-            old.as_ref()
-                .map(|old| Arc::clone(&old.latest))
-                .unwrap_or_default(),
+            old.as_ref().map_or_default(|old| Arc::clone(&old.latest)),
         );
         // The rules change first, because new tasks release the waiting requests.
         latest.store(Arc::clone(&source));
@@ -347,7 +342,7 @@ impl Routes {
 
     /// Returns for the HTTP port and for the HTTPS port whether it can serve nothing until the keys arrive.
     pub fn ports_without_keys(&self) -> [bool; 2] {
-        let Fallback { http, https, .. } = self.fallback.as_ref().map(|(_, it)| *it).unwrap_or_default();
+        let Fallback { http, https, .. } = self.fallback.as_ref().map_or_default(|(_, it)| *it);
         // An enabled route serves plain HTTP, or redirects to HTTPS.
         let serves_http = http.is_some()
             || !self.settings.challenges.is_empty()
@@ -437,7 +432,7 @@ fn parse_certificate(Certificate { chain, key, validity }: &Certificate) -> Resu
     let chain = chain.map_err(|_| "the certificate is not valid PEM")?;
     let key =
         PrivateKeyDer::from_pem_slice(key.0.as_bytes()).map_err(|_| "the private key is not valid PEM")?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
+    CertifiedKey::from_der(chain, key, &mesh_tls::provider())
         .map(|key| Served {
             key: key.into(),
             validity: *validity,

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{Accepted, Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -20,8 +20,8 @@ pub fn config(routes: Arc<ArcSwap<Routes>>) -> Result<Arc<ServerConfig>, rustls:
         routes,
         nameless: self_signed()?.into(),
     };
-    let builder = ServerConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()?;
+    let builder =
+        ServerConfig::builder_with_provider(mesh_tls::provider()).with_safe_default_protocol_versions()?;
     let mut config = builder
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(resolver));
@@ -35,7 +35,7 @@ fn self_signed() -> Result<CertifiedKey, rustls::Error> {
     let made = rcgen::generate_simple_self_signed(["gateway.invalid".to_owned()])
         .map_err(|error| rustls::Error::General(error.to_string()))?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    CertifiedKey::from_der(vec![made.cert.into()], key, &default_provider())
+    CertifiedKey::from_der(vec![made.cert.into()], key, &mesh_tls::provider())
 }
 
 /// Reads the `ClientHello`. Also returns the bytes that were read, so that the connection can be passed on.

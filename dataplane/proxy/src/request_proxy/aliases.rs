@@ -106,7 +106,7 @@ impl Aliases {
             .frontends
             .values()
             .find(|it| it.frontend.service == frontend.service);
-        let balancer = sibling.map(|it| it.balancer.sibling()).unwrap_or_default().into();
+        let balancer = sibling.map_or_default(|it| it.balancer.sibling()).into();
         FrontendEntry {
             frontend,
             balancer,

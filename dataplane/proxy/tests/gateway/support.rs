@@ -153,7 +153,9 @@ impl World {
             .add(CertificateDer::from_pem_slice(own.chain.as_bytes()).unwrap())
             .unwrap();
         let config = Arc::new(
-            rustls::ClientConfig::builder()
+            rustls::ClientConfig::builder_with_provider(mesh_tls::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_root_certificates(roots)
                 .with_no_client_auth(),
         );

@@ -482,7 +482,9 @@ fn send(world: &World, user: &str, text: &str) -> Connection {
     roots.add(certificate_from_pem(&read("ca.pem")).unwrap()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(read("key.pem").as_bytes()).unwrap();
     let chain = vec![certificate_from_pem(&read("cert.pem")).unwrap()];
-    let config = ClientConfig::builder()
+    let config = ClientConfig::builder_with_provider(mesh_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key);
     let tls = ClientConnection::new(Arc::new(config.unwrap()), "n1".try_into().unwrap()).unwrap();

@@ -50,10 +50,7 @@ fn collapse_whitespace(line: &str) -> String {
 
 /// Splits a table into cells, using the column positions of its header.
 fn cells(lines: &[String]) -> Vec<Vec<String>> {
-    let header: Vec<char> = lines
-        .first()
-        .map(|line| line.chars().collect())
-        .unwrap_or_default();
+    let header: Vec<char> = lines.first().map_or_default(|line| line.chars().collect());
     let is_gap = |at: usize| header.get(at).is_none_or(|letter| *letter == ' ');
     let starts = |at: &usize| !is_gap(*at) && (*at == 0 || (is_gap(at - 1) && (*at == 1 || is_gap(at - 2))));
     let starts: Vec<usize> = (0..header.len()).filter(starts).collect();

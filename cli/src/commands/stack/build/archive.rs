@@ -101,7 +101,7 @@ impl ImageArchive {
             .map(|(id, path)| Ok((id.clone(), open(path)?)));
         let contents = contents.collect::<io::Result<_>>()?;
         Ok(Self {
-            id: format!("sha256:{:x}", Sha256::digest(&config)),
+            id: format!("sha256:{}", hex::encode(Sha256::digest(&config))),
             architecture,
             layers,
             config,

@@ -26,17 +26,15 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<Vec<Certificate>
     let shown = certificates::statuses(&store, now()).map(|(host, status)| {
         let (error, remedy) = status
             .problem
-            .map(|it| (it.message, it.remedy.to_owned()))
-            .unwrap_or_default();
+            .map_or_default(|it| (it.message, it.remedy.to_owned()));
         Certificate {
             host: host.to_string(),
             issuer: status.issuer,
             state: status.state.to_string(),
-            expires_at: status.not_after.map(time_text).unwrap_or_default(),
+            expires_at: status.not_after.map_or_default(time_text),
             next_attempt_at: status
                 .next_attempt
-                .map(|at| time_text(at.next_multiple_of(Duration::from_secs(1))))
-                .unwrap_or_default(),
+                .map_or_default(|at| time_text(at.next_multiple_of(Duration::from_secs(1)))),
             error,
             remedy,
             note: status.note.unwrap_or_default().to_owned(),

@@ -137,7 +137,7 @@ pub fn encode_repository(body: &[u8], _: &Store) -> Option<Vec<u8>> {
 }
 
 fn settings(store: &Store, request: &BackupSetup) -> BackupSettings {
-    let old = store.backups().map(|it| it.settings.clone()).unwrap_or_default();
+    let old = store.backups().map_or_default(|it| it.settings.clone());
     BackupSettings {
         schedule: request.schedule.clone().unwrap_or(old.schedule),
         time_zone: request.time_zone.clone().unwrap_or(old.time_zone),
@@ -246,7 +246,7 @@ async fn open(restic: &mut Restic, store: &Store) -> Result<Option<bool>, ApiErr
 
 /// Returns the response to a setup whose test has failed. `warning` may explain the failure.
 fn unchanged(error: &ApiError, warning: Option<&str>) -> ApiError {
-    let hint = warning.map(|it| format!("; {it}")).unwrap_or_default();
+    let hint = warning.map_or_default(|it| format!("; {it}"));
     ApiError::Refused {
         status: error.status(),
         message: format!("nothing was changed, because {error}{hint}"),

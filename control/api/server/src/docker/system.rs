@@ -189,7 +189,7 @@ fn managers(store: &Store) -> u64 {
 fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>) -> SystemInfo {
     let runtime = described.engine.runtime.as_deref().unwrap_or("native");
     SystemInfo {
-        id: node.node.map(|id| id.to_string()).unwrap_or_default(),
+        id: node.node.map_or_default(|id| id.to_string()),
         plugins: Plugins {
             network: vec!["overlay".to_owned()],
             ..Plugins::default()
@@ -235,8 +235,8 @@ fn describe_swarm(node: &NodeInfo, store: Option<&Store>) -> SwarmInfo {
     };
     let remote = remote_managers(node, store);
     SwarmInfo {
-        node_id: node.node.map(|id| id.to_string()).unwrap_or_default(),
-        node_addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(),
+        node_id: node.node.map_or_default(|id| id.to_string()),
+        node_addr: node.addr.map_or_default(|addr| addr.to_string()),
         local_node_state: state.to_owned(),
         control_available: store.is_some(),
         error,
@@ -256,8 +256,7 @@ fn remote_managers(node: &NodeInfo, store: Option<&Store>) -> Vec<RemoteManager>
         };
         store
             .and_then(|store| store.nodes().find(holds))
-            .map(|node| node.id.to_string())
-            .unwrap_or_default()
+            .map_or_default(|node| node.id.to_string())
     };
     node.managers
         .iter()
@@ -286,6 +285,5 @@ fn os_release(key: &str) -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     text.lines()
         .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-        .map(|value| value.trim_matches('"').to_owned())
-        .unwrap_or_default()
+        .map_or_default(|value| value.trim_matches('"').to_owned())
 }

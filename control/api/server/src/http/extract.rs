@@ -81,7 +81,7 @@ impl<S: Send + Sync> FromRequestParts<S> for IsDeployer {
 
 /// Returns all values of a query parameter that can be repeated.
 pub fn repeated(uri: &Uri, name: &str) -> Vec<String> {
-    let all: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(all)| all).unwrap_or_default();
+    let all: Vec<(String, String)> = Query::try_from_uri(uri).map_or_default(|Query(all)| all);
     all.into_iter()
         .filter(|(key, _)| key == name)
         .map(|(_, value)| value)
@@ -102,11 +102,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 impl Params {
     /// Parses the query parameters of `uri`. An invalid query yields no parameters.
     pub fn of(uri: &Uri) -> Self {
-        Self(
-            Query::try_from_uri(uri)
-                .map(|Query(params)| params)
-                .unwrap_or_default(),
-        )
+        Self(Query::try_from_uri(uri).map_or_default(|Query(params)| params))
     }
 
     /// Returns a parameter, or an empty string if it is absent.

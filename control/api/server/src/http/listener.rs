@@ -37,7 +37,7 @@ impl Listener for UnixListener {
     const CONNECTIONS_PER_OWNER: usize = usize::MAX;
 
     fn owner(stream: &UnixStream) -> Owner {
-        stream.peer_cred().map(Owner::of_process).unwrap_or_default()
+        stream.peer_cred().map_or_default(Owner::of_process)
     }
 
     fn peer_uid(stream: &UnixStream) -> Option<PeerUid> {
@@ -55,10 +55,7 @@ impl Listener for TcpListener {
     const CONNECTIONS_PER_OWNER: usize = 4;
 
     fn owner(stream: &TcpStream) -> Owner {
-        stream
-            .peer_addr()
-            .map(|addr| Owner::client(addr.ip()))
-            .unwrap_or_default()
+        stream.peer_addr().map_or_default(|addr| Owner::client(addr.ip()))
     }
 
     async fn accept(&self) -> io::Result<TcpStream> {

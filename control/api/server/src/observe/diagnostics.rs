@@ -94,7 +94,7 @@ fn all_paths(Facts { store, reports, .. }: &Facts) -> Vec<NodePaths> {
         let node = store
             .node(id)
             .filter(|it| it.status.state != NodeState::Disconnected)?;
-        let mut paths = report.as_ref().map(|it| it.paths.clone()).unwrap_or_default();
+        let mut paths = report.as_ref().map_or_default(|it| it.paths.clone());
         name_peers(store, node, &mut paths);
         let hostname = node.description.hostname.clone();
         let engine_version = node.description.engine_version.clone();

@@ -141,17 +141,12 @@ pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<V
         Some(Receiver {
             kind: kind.to_string(),
             host: target.host().to_owned(),
-            webhook_type: target
-                .webhook_type
-                .map(WebhookType::name)
-                .unwrap_or_default()
-                .to_owned(),
+            webhook_type: target.webhook_type.map_or_default(WebhookType::name).to_owned(),
             error: api
                 .backend
                 .monitor()
                 .failure(kind)
-                .map(|it| it.to_string())
-                .unwrap_or_default(),
+                .map_or_default(|it| it.to_string()),
         })
     };
     Ok(JsonResponse(

@@ -37,12 +37,9 @@ pub fn describe(stage: Stage, vxlan: &PathStatuses, sessions: &Sessions) -> Vec<
         .collect();
     let path = |peer: &Ipv4Addr| {
         let (mut path, problem) = if stage.encrypts() {
-            (
-                tunnels.get(peer).map(through_tunnel).unwrap_or_default(),
-                NO_TUNNEL,
-            )
+            (tunnels.get(peer).map_or_default(through_tunnel), NO_TUNNEL)
         } else {
-            (vxlan.get(peer).map(through_vxlan).unwrap_or_default(), NO_SESSION)
+            (vxlan.get(peer).map_or_default(through_vxlan), NO_SESSION)
         };
         let encrypted = tunnels.get(peer).map(PeerStatus::is_up);
         path.problems
@@ -110,8 +107,7 @@ pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<V
     let probes = api
         .backend
         .dataplane()
-        .map(|it| it.probe_results().borrow().clone())
-        .unwrap_or_default();
+        .map_or_default(|it| it.probe_results().borrow().clone());
     let store = api.cluster.manager().ok().map(|manager| manager.store());
     let directory = store.as_ref().map(Directory::of);
     for path in &mut paths {

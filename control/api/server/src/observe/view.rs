@@ -53,10 +53,7 @@ pub fn vips(seen: Vec<VipView>, ipv6: &[Ipv6Addr], store: Option<&Store>) -> Vec
         service: seen.service,
         network: seen.network_name,
         vni: seen.network.unwrap_or(0),
-        address: seen
-            .address
-            .map(|address| address.to_string())
-            .unwrap_or_default(),
+        address: seen.address.map_or_default(|address| address.to_string()),
         published_port: seen.port.map_or(0, |(port, _)| port),
         protocol: seen
             .port

@@ -70,7 +70,7 @@ pub async fn serve(
         .ok()
         .flatten()
         .filter(|_| route.is_tunnel);
-    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    let port = port.map_or_default(|port| format!(":{port}"));
     let name = percent_encode(&(object_name(kind, &request) + &port));
     let uri = format!("{RECORD_PATH}?action={action}&kind={kind}&name={name}");
     let caller = request.headers().get(audit::CALLER_HEADER).cloned();

@@ -69,8 +69,7 @@ pub async fn start(
     let (to, input) = input_body();
     let size = wanted
         .console_size
-        .map(|[rows, columns]| format!("&h={rows}&w={columns}"))
-        .unwrap_or_default();
+        .map_or_default(|[rows, columns]| format!("&h={rows}&w={columns}"));
     let target = format!("/exec/{id}/attach?detach={}{size}", u8::from(wanted.detach));
     let mut attach_request = Request::new(input);
     *attach_request.method_mut() = Method::POST;

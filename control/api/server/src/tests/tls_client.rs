@@ -62,10 +62,12 @@ impl TestUser {
 
     /// Opens a TLS connection, and verifies the server's certificate for `name`.
     pub async fn handshake(&self, addr: SocketAddr, name: &'static str) -> io::Result<TlsStream<TcpStream>> {
-        mesh_identity::tls::install_crypto_provider();
         let mut roots = RootCertStore::empty();
         roots.add(certificate_from_pem(&self.root).unwrap()).unwrap();
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(mesh_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).unwrap();
         let config = match certificate_from_pem(&self.certificate) {
             Ok(certificate) => builder.with_client_auth_cert(vec![certificate], key).unwrap(),

@@ -39,10 +39,7 @@ const MESSAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's incidents and receivers.
 pub fn monitoring(store: &Store) -> Monitoring {
-    store
-        .cluster()
-        .map(|it| it.monitoring.clone())
-        .unwrap_or_default()
+    store.cluster().map_or_default(|it| it.monitoring.clone())
 }
 
 /// Returns the transaction that replaces the cluster's monitoring with `next`. It is empty if nothing changes.
@@ -245,7 +242,7 @@ impl Term<'_> {
         let mut failing = BTreeSet::new();
         let mut ports_due = Instant::now();
         while checked.changed().await.is_ok() {
-            let problems = monitor.last_check().map(|it| it.problems).unwrap_or_default();
+            let problems = monitor.last_check().map_or_default(|it| it.problems);
             if ports_due <= Instant::now() || problems.iter().any(|it| it.kind == ProblemKind::Gateway) {
                 ports_due = Instant::now() + PORT_TEST_PAUSE;
                 let store = self.raft.store();

@@ -275,9 +275,7 @@ impl Images for ImagesService {
         let store = self.store.store();
         let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
         let service = store.service(task.service);
-        let login = service
-            .map(|service| service.spec.registry_login.expose().to_owned())
-            .unwrap_or_default();
+        let login = service.map_or_default(|service| service.spec.registry_login.expose().to_owned());
         Ok(Response::new(ImageLoginResponse { login }))
     }
 

@@ -193,7 +193,7 @@ impl Managers for ManagersService {
         let members = self.raft.members().borrow().clone();
         let members = members.iter().map(|(raft_id, member)| Member {
             raft_id,
-            addr: member.addr.map(|addr| addr.to_string()).unwrap_or_default(),
+            addr: member.addr.map_or_default(|addr| addr.to_string()),
             votes: member.kind == MemberKind::Voter,
             acknowledged: log.acknowledged.get(&raft_id).copied().unwrap_or(0),
         });

@@ -16,7 +16,7 @@ pub(crate) type Backend = Arc<dyn StorageBackend>;
 /// Implements the locking and closing methods of [`StorageBackend`] by forwarding them to `self.$inner`.
 macro_rules! forward_locks {
     ($inner:tt) => {
-        fn close(&self) -> io::Result<()> {
+        fn close(&self) -> Result<(), BackendError> {
             self.$inner.close()
         }
 
@@ -63,23 +63,23 @@ impl Body {
 }
 
 impl StorageBackend for Body {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.len()?.saturating_sub(Self::file_offset(0)?))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(Self::file_offset(offset)?, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.set_len(Self::file_offset(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.write(Self::file_offset(offset)?, data)
     }
 

@@ -83,17 +83,17 @@ fn to_usize(value: u64) -> usize {
 }
 
 impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.changed.lock().len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let changed = self.changed.lock();
         if offset
             .checked_add(out.len() as u64)
             .is_none_or(|end| end > changed.len)
         {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         for (number, in_page, in_out) in split_into_pages(offset, out.len()) {
             match changed.pages.get(&number) {
@@ -104,7 +104,7 @@ impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut changed = self.changed.lock();
         changed.pages.retain(|number, _| number * PAGE < len);
         if let Some(page) = changed.pages.get_mut(&(len / PAGE)) {
@@ -115,11 +115,11 @@ impl<B: StorageBackend> StorageBackend for CopyOnWrite<B> {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut changed = self.changed.lock();
         let visible = changed.visible;
         for (number, in_page, in_data) in split_into_pages(offset, data.len()) {
@@ -153,7 +153,7 @@ mod tests {
             .write(true)
             .open(&path)
             .expect("file should open");
-        let file = redb::backends::FileBackend::new(file).expect("file should be accessible");
+        let file = redb::backends::FileBackend::new(file);
         let view = CopyOnWrite::new(file).expect("copy-on-write view should be created");
 
         view.write(4_090, &[0xee; 20]).expect("write should succeed");

@@ -21,7 +21,7 @@
 
 use std::io;
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use sha2::{Digest as _, Sha256};
 
 use super::encryption::Encryption;
@@ -53,6 +53,12 @@ pub(super) enum HeaderError {
     Row(#[from] RowDecodeError),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+impl From<BackendError> for HeaderError {
+    fn from(error: BackendError) -> Self {
+        Self::Io(error.into())
+    }
 }
 
 /// Writes the header of a new, empty Raft state file. The header does not record a commit number yet.
@@ -131,7 +137,7 @@ pub(super) fn erase_from(backend: &dyn StorageBackend, slot: u64) -> io::Result<
     // Write one slot at a time. Linux would cache a single write in one large folio, and would then count each later
     // record as a write of the whole header in `/proc/PID/io`.
     let mut offsets = (slot..).map(offset).take_while(|at| *at < HEADER_BYTES as u64);
-    offsets.try_for_each(|at| backend.write(at, &EMPTY_SLOT))
+    Ok(offsets.try_for_each(|at| backend.write(at, &EMPTY_SLOT))?)
 }
 
 /// Reads the whole header.

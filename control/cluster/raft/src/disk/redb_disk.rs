@@ -99,7 +99,7 @@ impl RedbDisk {
             path,
             encryption,
             saved,
-            &file_backend(path, file.map_err(io("create"))?)?,
+            &file_backend(file.map_err(io("create"))?),
         )?;
         std::fs::hard_link(&temp_path, path).map_err(io("create"))?;
         std::fs::remove_file(&temp_path).map_err(io("create"))?;
@@ -134,7 +134,7 @@ impl RedbDisk {
         drop(database);
         backend
             .sync_data()
-            .map_err(|source| DiskError::io(path, "write", source))
+            .map_err(|source| DiskError::io(path, "write", source.into()))
     }
 
     /// Verifies, loads and opens a state file.
@@ -238,7 +238,7 @@ impl RedbDisk {
         std::fs::metadata(&self.path)
             .and_then(|old| file.set_permissions(old.permissions()))
             .map_err(failed)?;
-        Self::initialize(path, &self.encryption, &saved, &file_backend(path, file)?)?;
+        Self::initialize(path, &self.encryption, &saved, &file_backend(file))?;
         Self::attach(&self.path, &self.encryption, open_backend(path)?)
     }
 
@@ -345,7 +345,7 @@ impl Disk for RedbDisk {
         }
         self.backend
             .sync_data()
-            .map_err(|source| DiskError::io(&self.path, "write", source))
+            .map_err(|source| DiskError::io(&self.path, "write", source.into()))
     }
 
     fn reencrypt(&mut self, encryption: &Encryption) -> Result<(), DiskError> {
@@ -413,12 +413,12 @@ fn builder() -> Builder {
 
 fn open_backend(path: &Path) -> Result<Backend, DiskError> {
     let file = File::options().read(true).write(true).open(path);
-    file_backend(path, file.map_err(|source| DiskError::io(path, "open", source))?)
+    file.map(file_backend)
+        .map_err(|source| DiskError::io(path, "open", source))
 }
 
-fn file_backend(path: &Path, file: File) -> Result<Backend, DiskError> {
-    let file = FileBackend::new(file).map_err(|error| redb_error(path, "open", error.into()))?;
-    Ok(Arc::new(file))
+fn file_backend(file: File) -> Backend {
+    Arc::new(FileBackend::new(file))
 }
 
 /// Reads and verifies the entire Raft state in the file. redb may repair a database while opening it, so it is given a
@@ -485,7 +485,7 @@ fn open_checked(path: &Path, body: impl StorageBackend) -> Result<Database, Disk
     let mut flags = [0];
     body.read(FLAGS, &mut flags)
         .and_then(|()| body.write(FLAGS, &[flags[0] & !TWO_PHASE | UNCLEAN]))
-        .map_err(|error| redb_error(path, "open", redb::Error::Io(error)))?;
+        .map_err(|error| redb_error(path, "open", error.into()))?;
     builder()
         .create_with_backend(body)
         .map_err(|error| redb_error(path, "open", error.into()))

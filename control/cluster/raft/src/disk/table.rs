@@ -382,10 +382,8 @@ fn get<T: for<'b> Decode<'b, ()>>(
     encryption: &Encryption,
     key: &'static str,
 ) -> Result<T, TableError> {
-    let row = txn
-        .open_table(META)?
-        .get(key)?
-        .ok_or(TableError::Missing { what: key })?;
+    let table = txn.open_table(META)?;
+    let row = table.get(key)?.ok_or(TableError::Missing { what: key })?;
     mesh_encoding::decode(&row::decode(encryption, meta_row_id(key), row.value())?)
         .map_err(|source| TableError::Decode { what: key, source })
 }

@@ -136,7 +136,7 @@ pub enum ChangeOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRejected {
     /// This manager is not the leader.
-    #[error("this manager is not the leader{}", leader.map(|id| format!(" (the leader has Raft ID {id})")).unwrap_or_default())]
+    #[error("this manager is not the leader{}", leader.map_or_default(|id| format!(" (the leader has Raft ID {id})")))]
     NotLeader {
         /// Raft ID of the leader, if known.
         leader: Option<u64>,

@@ -53,7 +53,7 @@ pub enum ProposeError {
     #[error(transparent)]
     Conflict(#[from] Conflict),
     /// This manager is not the leader. The transaction was not applied.
-    #[error("this manager is not the leader{}", leader.map(|id| format!(" (the leader has Raft ID {id})")).unwrap_or_default())]
+    #[error("this manager is not the leader{}", leader.map_or_default(|id| format!(" (the leader has Raft ID {id})")))]
     NotLeader {
         /// Raft ID of the leader, if known.
         leader: Option<u64>,
@@ -130,7 +130,7 @@ pub enum MemberChangeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// This manager is not the leader.
-    #[error("this manager is not the leader{}", leader.map(|id| format!(" (the leader has Raft ID {id})")).unwrap_or_default())]
+    #[error("this manager is not the leader{}", leader.map_or_default(|id| format!(" (the leader has Raft ID {id})")))]
     NotLeader {
         /// Raft ID of the leader, if known.
         leader: Option<u64>,

@@ -16,7 +16,7 @@ use mesh_model::id::Entropy;
 use mesh_model::secret::SecretString;
 use mesh_model::time::Timestamp;
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use crate::disk::{
     Backend, CopyOnWrite, DataKey, DiskError, Encryption, HEADER_BYTES, KeyRing, PersistentState, RedbDisk,
@@ -182,14 +182,14 @@ impl Image {
 struct Shared(Arc<Image>);
 
 impl StorageBackend for Shared {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.bytes.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let start = usize::try_from(offset).expect("value should fit the integer type");
         let bytes = self.0.bytes.get(start..start + out.len());
-        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(bytes.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
         if self.0.flipped.is_none() {
             let last = (offset + out.len() as u64).saturating_sub(1) / PAGE;
             self.0.read.lock().extend(offset / PAGE..=last);
@@ -204,16 +204,16 @@ impl StorageBackend for Shared {
         Ok(())
     }
 
-    fn set_len(&self, _: u64) -> io::Result<()> {
-        Err(io::ErrorKind::PermissionDenied.into())
+    fn set_len(&self, _: u64) -> Result<(), BackendError> {
+        Err(io::Error::from(io::ErrorKind::PermissionDenied).into())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
-        Err(io::ErrorKind::PermissionDenied.into())
+    fn write(&self, _: u64, _: &[u8]) -> Result<(), BackendError> {
+        Err(io::Error::from(io::ErrorKind::PermissionDenied).into())
     }
 }
 
@@ -252,7 +252,7 @@ fn bits(count: u64, live: &[u64], length: u64) -> impl Iterator<Item = u64> {
 
 fn flip(bytes: &Arc<[u8]>, count: u64, saved: &PersistentState) -> Tally {
     let whole = Arc::new(Image::new(bytes, None));
-    assert!(open(Arc::clone(&whole)).expect("file should open") == *saved);
+    assert_eq!(open(Arc::clone(&whole)).expect("file should open"), *saved);
     let live: Vec<u64> = whole.read.lock().iter().copied().collect();
     let mut tally = Tally {
         live_pages: live.len(),

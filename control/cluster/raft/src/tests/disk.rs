@@ -86,7 +86,7 @@ fn state_file_and_in_memory_disk_are_equal_after_same_writes() {
     let (disk, mut model) = populate(&dir.file());
     drop(disk);
     let (mut disk, saved) = RedbDisk::open(&dir.file()).expect("file should open");
-    assert!(saved == model.crash());
+    assert_eq!(saved, model.crash());
     let installed = WriteBatch {
         snapshot: Some(snapshot(90, 3, 10)),
         compact: Some(Compact::All(LogPosition { index: 90, term: 3 })),
@@ -100,7 +100,7 @@ fn state_file_and_in_memory_disk_are_equal_after_same_writes() {
         .and_then(|()| model.sync())
         .expect("write should succeed");
     drop(disk);
-    assert!(open(&dir.file()).expect("file should open") == model.crash());
+    assert_eq!(open(&dir.file()).expect("file should open"), model.crash());
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn compacting_already_compacted_entries_changes_nothing() {
     .and_then(|()| disk.sync())
     .expect("write should succeed");
     drop(disk);
-    assert!(open(&dir.file()).expect("file should open") == model.crash());
+    assert_eq!(open(&dir.file()).expect("file should open"), model.crash());
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn state_file_cannot_be_recreated_and_cannot_be_opened_while_in_use() {
     ));
     assert!(matches!(open(&dir.file()), Err(DiskError::InUse { .. })));
     drop(disk);
-    assert!(open(&dir.file()).expect("file should open") == model.crash());
+    assert_eq!(open(&dir.file()).expect("file should open"), model.crash());
     let left = fs::read_dir(dir.path())
         .expect("directory should be readable")
         .map(|entry| entry.expect("read should succeed").path());
@@ -173,7 +173,7 @@ fn state_file_is_intact_after_process_is_killed() {
     let dir = TempDir::new("killed");
     let (bytes, wanted) = file_after_kill(&dir);
     fs::write(dir.file(), bytes).expect("write should succeed");
-    assert!(open(&dir.file()).expect("file should open") == wanted);
+    assert_eq!(open(&dir.file()).expect("file should open"), wanted);
 }
 
 #[test]
@@ -333,7 +333,7 @@ mod needs_root {
         drop(disk);
         let saved = open(&path).expect("file should open");
         let wanted: Vec<Entry> = (2..=written + 1).map(|index| entry(index, 1, 100_000)).collect();
-        assert!(saved.entries == wanted);
+        assert_eq!(saved.entries, wanted);
     }
 
     #[test]

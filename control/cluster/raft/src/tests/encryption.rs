@@ -116,7 +116,10 @@ fn encrypted_file_cannot_be_opened_if_key_is_missing_or_wrong() {
         open(&dir.file(), &wrong),
         Err(DiskError::Corrupt { .. })
     ));
-    assert!(open(&dir.file(), &encrypted_with(1)).expect("file should open") == saved);
+    assert_eq!(
+        open(&dir.file(), &encrypted_with(1)).expect("file should open"),
+        saved
+    );
 }
 
 #[test]
@@ -144,7 +147,10 @@ fn reencrypted_file_opens_without_old_key() {
             std::iter::from_fn(|| (!disk.reencrypt_some().expect("write should succeed")).then_some(()));
         assert!(steps.count() > 1, "re-encryption should take several steps");
         drop(disk);
-        assert!(open(&dir.file(), &next).expect("the file should open with only the new key") == saved);
+        assert_eq!(
+            open(&dir.file(), &next).expect("the file should open with only the new key"),
+            saved
+        );
         (disk, _) = RedbDisk::open_encrypted(&dir.file(), &next).expect("file should open");
     }
 }
@@ -158,9 +164,7 @@ fn forge(path: &Path, from: u64, to: u64, flip: bool) {
         .write(true)
         .open(path)
         .expect("file should open");
-    let behind = Body(Arc::new(
-        redb::backends::FileBackend::new(file).expect("file should be accessible"),
-    ));
+    let behind = Body(Arc::new(redb::backends::FileBackend::new(file)));
     let database = redb::Database::builder()
         .create_with_backend(behind)
         .expect("file should open");
@@ -298,7 +302,7 @@ fn rewrite_ignores_leftover_file_and_records_creation_time() {
     let (mut disk, _) = RedbDisk::open_encrypted(&path, &encryption).unwrap();
     disk.rewrite().unwrap();
     drop(disk);
-    assert!(open(&path, &encryption).unwrap() == saved);
+    assert_eq!(open(&path, &encryption).unwrap(), saved);
     assert_eq!(
         fs::read_to_string(record_path(&path)).ok(),
         creation_time(&path).map(|time| time.to_string())

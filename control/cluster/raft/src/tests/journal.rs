@@ -110,7 +110,7 @@ fn deferred_sync_moves_long_journal_to_database() {
     fixture.disk.sync_deferred().unwrap();
     let mut file = fixture.file();
     file[JOURNAL..HEADER_BYTES].fill(0);
-    assert!(open(&file).unwrap() == fixture.model.crash());
+    assert_eq!(open(&file).unwrap(), fixture.model.crash());
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn key_rotation_erases_journal() {
     let file = fixture.file();
     assert!(file[JOURNAL..HEADER_BYTES].iter().all(|byte| *byte == 0));
     let (_, saved) = RedbDisk::open_in_memory(&Encryption::Encrypted(keys), backend_with(&file)).unwrap();
-    assert!(saved == fixture.model.crash());
+    assert_eq!(saved, fixture.model.crash());
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn corrupt_journal_record_is_rejected() {
     let records = (JOURNAL..HEADER_BYTES).step_by(512);
     // The first commit goes to the database, and the others fill the journal.
     (2..3 + records.len() as u64).for_each(|index| fixture.commit(index, 1, 50));
-    assert!(open(&fixture.file()).unwrap() == fixture.model.crash());
+    assert_eq!(open(&fixture.file()).unwrap(), fixture.model.crash());
     for offset in records.flat_map(|record| [record, record + 200]) {
         let mut file = fixture.file();
         file[offset] ^= 1;

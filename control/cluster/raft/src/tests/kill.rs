@@ -35,7 +35,7 @@ fn child_process_proposes_transactions_until_it_is_killed() {
         };
         let raft = raft.expect("file should open");
         let mut proposals = tokio::task::JoinSet::new();
-        for number in first.. {
+        for number in first..u128::MAX {
             let raft = raft.clone();
             proposals.spawn(async move { (number, raft.propose(put(number)).await) });
             if proposals.len() < 8 {

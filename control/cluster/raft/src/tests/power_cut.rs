@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, HardState, Snapshot};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use crate::LogPosition;
 use crate::disk::{
@@ -65,18 +65,18 @@ impl PowerLossBackend {
 }
 
 impl StorageBackend for PowerLossBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.lock().durable.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let start = usize::try_from(offset).expect("value should fit the integer type");
         let (contents, end) = (self.lock(), start + out.len());
         out.copy_from_slice(
             contents
                 .durable
                 .get(start..end)
-                .ok_or(io::ErrorKind::UnexpectedEof)?,
+                .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?,
         );
         for (at, data) in &contents.unsynced {
             let (from, to) = (start.max(*at), end.min(at + data.len()));
@@ -87,7 +87,7 @@ impl StorageBackend for PowerLossBackend {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut contents = self.lock();
         contents.sync();
         contents.durable.resize(
@@ -97,10 +97,10 @@ impl StorageBackend for PowerLossBackend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut contents = self.lock();
         match &mut contents.left {
-            Some(0) => return Err(io::Error::other("simulated power loss")),
+            Some(0) => return Err(io::Error::other("simulated power loss").into()),
             Some(left) => *left -= 1,
             None => {}
         }
@@ -108,7 +108,7 @@ impl StorageBackend for PowerLossBackend {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.lock().unsynced.push((
             usize::try_from(offset).expect("value should fit the integer type"),
             data.to_vec(),

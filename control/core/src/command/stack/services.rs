@@ -275,8 +275,7 @@ fn check_single_writer(store: &Store, orphan: &Service, spec: &ServiceSpec) -> R
             .any(|task| !task.status.state.is_final());
     let known = store
         .service_by_name(spec.name.as_str())
-        .map(|it| it.spec.task.written_sources())
-        .unwrap_or_default();
+        .map_or_default(|it| it.spec.task.written_sources());
     let shared = &(&spec.task.written_sources() - &known) & &orphan.spec.task.written_sources();
     let Some(source) = shared.first().filter(|_| is_active) else {
         return Ok(());

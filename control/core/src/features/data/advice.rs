@@ -70,9 +70,7 @@ pub fn obstacle_predicate(store: &Store, name: &str, obstacle: VolumeObstacle) -
             let last = volume
                 .map(|volume| volume.last_node.as_str())
                 .filter(|node| !node.is_empty());
-            let last = last
-                .map(|node| format!(", and was last on {node}"))
-                .unwrap_or_default();
+            let last = last.map_or_default(|node| format!(", and was last on {node}"));
             format!(
                 "has no current copy{last}{}; {restore}let the node with the data join again, or {remedy}",
                 copies()

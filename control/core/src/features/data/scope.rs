@@ -342,7 +342,7 @@ pub fn share_volume(store: &Store, name: &str, now: Timestamp) -> Transaction {
 /// Returns the notes about the volumes of `service` for the user who has just created or updated it. `old` is the
 /// service before an update.
 pub fn volume_warnings(store: &Store, old: Option<&Service>, service: &Service) -> Vec<String> {
-    let known = old.map(Service::common_volumes).unwrap_or_default();
+    let known = old.map_or_default(Service::common_volumes);
     let mut warnings = Vec::new();
     for (name, mount) in service.common_volumes() {
         let Some(volume) = store

@@ -368,11 +368,11 @@ fn full_subnet_does_not_block_other_services() {
         .live(both)
         .into_iter()
         .filter(|task| task.status.state == TaskState::New);
-    assert!(
+    assert_eq!(
         stuck
             .inspect(|task| assert!(task.endpoints.is_empty(), "a task gets all its addresses or none"))
-            .count()
-            == 4
+            .count(),
+        4
     );
 }
 

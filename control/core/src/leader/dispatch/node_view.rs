@@ -188,8 +188,8 @@ pub(super) fn network_assignments(store: &Store, networks: &BTreeSet<NetworkId>)
 
 /// Returns the node's desired role, the root certificates that it should trust and the cluster version.
 pub(super) fn role_spec(store: &Store, node: NodeId) -> NodeRoleSpec {
-    let role = store.node(node).map(|node| node.spec.role).unwrap_or_default();
-    let (trust, signer) = store.cluster().map(|cluster| roots(cluster)).unwrap_or_default();
+    let role = store.node(node).map_or_default(|node| node.spec.role);
+    let (trust, signer) = store.cluster().map_or_default(|cluster| roots(cluster));
     NodeRoleSpec {
         role,
         trust: trust.to_owned(),

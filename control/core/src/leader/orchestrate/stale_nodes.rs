@@ -41,7 +41,7 @@ pub(crate) fn stale_backend<'s>(store: &'s Store, task: &Task) -> Option<&'s Arc
 
 /// Explains why a task that depends on the [stale `backend`](stale_backend) is not replaced, and what the user can do.
 pub fn describe_stale_backend(store: &Store, backend: &Task) -> String {
-    let node = backend.node.map(|node| store.hostname(node)).unwrap_or_default();
+    let node = backend.node.map_or_default(|node| store.hostname(node));
     let service = &backend.service_name;
     format!(
         "waiting for meshd on node {node}, because a new task could not reach service {service} there; restart \

@@ -195,7 +195,7 @@ impl Updater {
     fn wait(&mut self, service: &Service, rollout: Rollout, retry_at: Option<Timestamp>) {
         let next = match rollout.changing.first() {
             Some((until, _)) => Some(*until).filter(|until| *until < SlotProgress::OPEN_END),
-            None => Some(rollout.monitored_until).filter(|_| !rollout.is_open() && is_updating(service)),
+            None => (!rollout.is_open() && is_updating(service)).then_some(rollout.monitored_until),
         };
         self.timers
             .extend(next.into_iter().chain(retry_at).min().map(|at| (service.id, at)));

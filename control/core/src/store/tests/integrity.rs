@@ -125,11 +125,11 @@ fn services_can_share_published_port_only_in_host_mode() {
     service.endpoint.ports[0].published = Port::new(8081).unwrap();
     let mut store = store;
     create(&mut store, service.clone()).unwrap();
-    assert!(
+    assert_eq!(
         store
             .host_port_owners(Port::new(8081).unwrap(), Protocol::Tcp)
-            .count()
-            == 1
+            .count(),
+        1
     );
     (service.id, service.spec.name) = (ServiceId::new(&mut entropy), "third".parse().unwrap());
     create(&mut store, service.clone()).unwrap();

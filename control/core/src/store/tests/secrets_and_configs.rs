@@ -230,7 +230,7 @@ fn debug_output_does_not_contain_secret_data() {
     let shown = format!(
         "{secret:?} {:?} {:?}",
         Object::Secret(Arc::new(secret.clone())),
-        &secret.spec.data
+        secret.spec.data
     );
     assert!(!shown.contains("hunter2") && !shown.contains("104"), "{shown}");
     assert_eq!(secret.spec.data.expose(), b"hunter2");

@@ -288,7 +288,7 @@ impl VirtualCluster {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let beat = Some(node.beat_at).filter(|_| !node.silent);
+        let beat = (!node.silent).then_some(node.beat_at);
         let apply = node.apply_at.filter(|_| !node.stuck);
         let next = [beat, node.agent.wake_at(), apply].into_iter().flatten().min();
         if let Some(old) = std::mem::replace(&mut node.agenda, next) {

@@ -144,7 +144,7 @@ async fn write(file: SavedStateFile, saved: SavedState, outbox: Outbox, agent: U
         let _ = agent.send(Event::SaveTimedOut);
     };
     let failed = written.is_err();
-    let unschedulable_reason = written.err().map(|error| error.to_string()).unwrap_or_default();
+    let unschedulable_reason = written.err().map_or_default(|error| error.to_string());
     outbox.set_unschedulable(UnschedulableCause::Disk, &unschedulable_reason);
     let _ = agent.send(Event::Saved);
     if failed {

@@ -104,9 +104,7 @@ fn read(path: &str) -> String {
 
 /// Returns the machine's host name, or an empty string if it cannot be read.
 pub fn hostname() -> String {
-    gethostname()
-        .map(|name| name.to_string_lossy().into_owned())
-        .unwrap_or_default()
+    gethostname().map_or_default(|name| name.to_string_lossy().into_owned())
 }
 
 /// Returns the IPv4 addresses at which other machines may reach this node, in ascending order. `published_on` adds the

@@ -147,13 +147,7 @@ impl Outbox {
 
     /// Returns the recent health check results of a task.
     pub fn health_history(&self, task: TaskId) -> HealthHistory {
-        self.with(|statuses| {
-            statuses
-                .health_logs
-                .get(&task)
-                .map(HealthLog::history)
-                .unwrap_or_default()
-        })
+        self.with(|statuses| statuses.health_logs.get(&task).map_or_default(HealthLog::history))
     }
 
     /// Sets a task's status and queues it for the next report.

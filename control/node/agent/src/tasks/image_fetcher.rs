@@ -215,7 +215,7 @@ impl ImageFetcher {
         let _permit = self.from_nodes.acquire().await;
         let mut client = self.client().await?;
         let spare = if task.is_none() { image } else { "" };
-        let task = task.map(|task| task.to_string()).unwrap_or_default();
+        let task = task.map_or_default(|task| task.to_string());
         let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
         let mut may_wait = true;
         while not_from.len() < MAX_SOURCES {

@@ -410,9 +410,7 @@ impl ManagedTask {
         let routed = self.task.gateway_endpoint().map(|endpoint| {
             let service = set.services.get(&self.task.service);
             let routing = service.map(|service| &service.routing);
-            let former = service
-                .map(|it| it.former_targets.tcp_ports(self.task.spec_version))
-                .unwrap_or_default();
+            let former = service.map_or_default(|it| it.former_targets.tcp_ports(self.task.spec_version));
             let ports = self
                 .last_routing
                 .as_ref()
@@ -452,7 +450,7 @@ impl ManagedTask {
                 .get(DISABLE_IPV6)
                 .is_none_or(|value| value == "0"),
             is_translated: service.is_some_and(|it| it.translates_ipv6),
-            stack: service.map(|it| it.stack.clone()).unwrap_or_default(),
+            stack: service.map_or_default(|it| it.stack.clone()),
             udp_ports: service.and_then(|it| udp_ports(it, self.task.spec_version)),
             may_use_metadata: container.labels.contains_key(CLOUD_METADATA)
                 && container.label_values().cloud_metadata,

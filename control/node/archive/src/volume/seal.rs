@@ -33,7 +33,7 @@ impl<T> Hashed<T> {
     }
 
     fn trailer(&self) -> Vec<u8> {
-        let mut block = format!("mesh-sha256:{:x}\n", self.hash.clone().finalize()).into_bytes();
+        let mut block = format!("mesh-sha256:{}\n", hex::encode(self.hash.clone().finalize())).into_bytes();
         block.resize(BLOCK, 0);
         block
     }

@@ -32,12 +32,11 @@ impl Challenge {
                 _ => {}
             }
         }
-        Some(Self::Bearer {
+        kind.eq_ignore_ascii_case("bearer").then_some(Self::Bearer {
             realm: realm?,
             service,
             scope,
         })
-        .filter(|_| kind.eq_ignore_ascii_case("bearer"))
     }
 }
 

@@ -58,9 +58,7 @@ impl Transport {
             Url::parse(&format!("https://{host}")).map_err(|error| unreachable(error.to_string()))?;
         let url = base.clone().unwrap_or(secure);
         let port = url.port_or_known_default().unwrap_or_default();
-        // Ignore the error, which means that a rustls crypto provider is already installed. That provider is `ring` too,
-        // because this program uses no other.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        mesh_tls::install_provider();
         let mut builder = Client::builder()
             .user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)

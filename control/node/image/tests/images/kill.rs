@@ -20,7 +20,7 @@ const KILLS: u64 = 12;
 fn image_store_is_modified_in_loop_until_this_process_is_killed() {
     let dir = std::env::var_os(DIR).unwrap();
     let store = Store::open(Path::new(&dir)).unwrap();
-    for number in 0.. {
+    for number in 0..u32::MAX {
         let mut layer = Layer::default();
         for file in 0..20 {
             layer = layer.file(&format!("{number}/{file}"), "content");

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use bollard::errors::Error as BollardError;
 use bollard::models::{ContainerCreateBody, ContainerState, EventMessage, ImageInspect};
 use bollard::query_parameters::{
-    CreateContainerOptions, EventsOptions, InspectContainerOptions, ListContainersOptions,
-    RemoveContainerOptions, StartContainerOptions,
+    CreateContainerOptions, EventsOptions, InspectContainerOptions, InspectImageOptions,
+    ListContainersOptions, RemoveContainerOptions, StartContainerOptions,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures_util::TryStreamExt;
@@ -226,6 +226,7 @@ impl Engine {
     pub async fn start(&self, id: &str) -> Result<(), RuntimeError> {
         self.call(async |docker| docker.start_container(id, None::<StartContainerOptions>).await)
             .await
+            .map(drop)
     }
 
     /// Returns the state of a container, or `None` if the container does not exist.
@@ -326,7 +327,7 @@ impl Engine {
     /// only this node's records link to the image.
     pub async fn image(&self, reference: &str) -> Result<Option<ImageInspect>, RuntimeError> {
         let inspect = async |name: &str| {
-            self.call(async |docker| found(docker.inspect_image(name).await))
+            self.call(async |docker| found(docker.inspect_image(name, None::<InspectImageOptions>).await))
                 .await
         };
         let digest = reference.split_once('@').map_or(reference, |(_, digest)| digest);

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use bollard::models::{ImageDeleteResponseItem, ImageInspect, ImageSummary};
 use bollard::query_parameters::{
-    ImportImageOptions, ListContainersOptions, ListImagesOptions, RemoveImageOptions, TagImageOptions,
+    ExportImagesOptions, ImportImageOptions, ListContainersOptions, ListImagesOptions, RemoveImageOptions,
+    TagImageOptions,
 };
 use bollard::{Docker, body_try_stream};
 use futures_util::StreamExt;
@@ -315,7 +316,7 @@ impl Images for DockerImages {
             }
             let request = async |docker: Docker| {
                 let chosen: Vec<_> = chosen.iter().map(String::as_str).collect();
-                let mut archive = std::pin::pin!(docker.export_images(&chosen));
+                let mut archive = std::pin::pin!(docker.export_images(&chosen, None::<ExportImagesOptions>));
                 while let Some(part) = archive.next().await {
                     if !sender.send(part?).await {
                         return Ok(());

@@ -175,9 +175,7 @@ impl Inner {
     /// Returns the task's log driver, which is the engine's default driver unless the task names one.
     async fn log_driver(&self, launch: &TaskLaunch) -> Result<LogDriver, RuntimeError> {
         let own = launch.options.log_driver.clone();
-        let (mut name, options) = own
-            .map(|driver| (driver.name, driver.options))
-            .unwrap_or_default();
+        let (mut name, options) = own.map_or_default(|driver| (driver.name, driver.options));
         if name.is_empty() {
             name = self.engine.settings().await?.log_driver;
         }

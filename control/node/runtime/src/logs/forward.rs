@@ -165,7 +165,7 @@ impl Forwarder {
                 format!("{fields}{partial}PRIORITY={severity}\nMESSAGE=")
             }
             Format::Syslog { facility, tag } => {
-                let time = jiff::Zoned::now().strftime("%b %e %H:%M:%S");
+                let time = jiff::ZonedDateTime::now().strftime("%b %e %H:%M:%S");
                 format!(
                     "<{}>{time} {tag}[{}]: ",
                     facility * 8 + severity,

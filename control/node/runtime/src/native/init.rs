@@ -1,7 +1,6 @@
 //! `init -- COMMAND…`: the main process of a task that has `--init`. It starts the command, forwards signals to it, reaps
 //! orphans and exits with the command's status.
 
-use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::AsFd;
@@ -67,12 +66,12 @@ pub fn start(program: &CString, command: &[CString]) -> io::Result<Pid> {
     }
 }
 
-fn run(program: &CString, command: &[CString]) -> io::Result<Infallible> {
+fn run(program: &CString, command: &[CString]) -> io::Result<!> {
     SigSet::empty().thread_set_mask()?;
     // Restore the default action for SIGPIPE. Rust programs ignore this signal, and the command would inherit that
     // setting.
     syscalls::set_signals([Signal::SIGPIPE], false)?;
-    Ok(execvp(program, command)?)
+    execvp(program, command).map_err(io::Error::from)
 }
 
 fn watch(child: Pid) -> io::Result<u8> {

@@ -54,7 +54,10 @@ pub(super) fn mark_name(place: &str) -> String {
         return place.to_owned();
     }
     let path: PathBuf = Path::new(place).components().collect();
-    format!("_{:x}", Sha256::digest(path.as_os_str().as_encoded_bytes()))
+    format!(
+        "_{}",
+        hex::encode(Sha256::digest(path.as_os_str().as_encoded_bytes()))
+    )
 }
 
 /// A directory of marker files that record which volumes are stale or being moved. All methods block.

@@ -380,7 +380,10 @@ fn invalid_task_fails_with_descriptive_error_and_is_cleaned_up() {
         );
         let mut hostname = launch(14);
         hostname.hostname = Some("a b".to_owned());
-        assert!(runtime.prepare(&hostname).await.expect_err("host name").origin() == Origin::Spec);
+        assert_eq!(
+            runtime.prepare(&hostname).await.expect_err("host name").origin(),
+            Origin::Spec
+        );
         assert_eq!(node.leftovers(unknown.id), Vec::<String>::new());
         assert!(matches!(
             runtime.start(&unknown.id).await,

@@ -254,7 +254,7 @@ pub fn labels(task: &ExistingTask) -> Map {
 
 /// Returns the ID of the task's image, or an empty string if the image has no ID.
 fn image_id(task: &ExistingTask) -> String {
-    task.image.id.map(|id| id.to_string()).unwrap_or_default()
+    task.image.id.map_or_default(|id| id.to_string())
 }
 
 fn command_line(task: &ExistingTask) -> Vec<String> {

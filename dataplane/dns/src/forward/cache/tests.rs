@@ -71,7 +71,7 @@ fn cache_lifetime_depends_on_ttl_response_code_and_size() {
     let strings = Record::from_rdata(
         name("a.example."),
         30,
-        RData::TXT(TXT::new(vec!["x".to_owned(); 1000])),
+        RData::TXT(TXT::try_new(std::iter::repeat_n(*b"x", 1000)).unwrap()),
     );
     let rows = [
         (
@@ -196,7 +196,7 @@ fn large_answers_are_evicted_when_cache_exceeds_memory_limit() {
     let text = Record::from_rdata(
         name("a.example."),
         60,
-        RData::TXT(TXT::new(vec!["x".repeat(255); 120])),
+        RData::TXT(TXT::try_new(std::iter::repeat_n([b'x'; 255], 120)).unwrap()),
     );
     let large = answer(ResponseCode::NoError, vec![address(60), text], vec![]);
     let queries: Vec<_> = (0..1000).map(|number| question(&format!("n{number}."))).collect();

@@ -105,8 +105,7 @@ fn stat(file: Option<&Envelope>) -> Result<HeaderValue, ApiError> {
         link_target: file
             .target
             .as_ref()
-            .map(|target| target.display().to_string())
-            .unwrap_or_default(),
+            .map_or_default(|target| target.display().to_string()),
     };
     let failed = |error: String| ApiError::Cluster {
         message: error,

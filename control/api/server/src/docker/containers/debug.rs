@@ -88,7 +88,7 @@ pub async fn send_image(
     let holder = if let Source::Local(copies) | Source::Fallback(copies) = &found.source {
         copies.nodes.first().copied().ok_or(ApiError::NotManager)?
     } else {
-        let login = login.map(|login| login.to_json()).unwrap_or_default();
+        let login = login.map_or_default(|login| login.to_json());
         let pulled = target
             .obtain_image(messages(
                 ObtainImageRequest {

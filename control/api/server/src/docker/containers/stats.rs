@@ -108,7 +108,7 @@ fn show(sample: UsageSample, before: Option<&Usage>, now: &Usage) -> Stats {
             io_service_bytes_recursive: disks.collect(),
         },
         cpu_stats: cpu(now),
-        precpu_stats: before.map(cpu).unwrap_or_default(),
+        precpu_stats: before.map_or_default(cpu),
         memory_stats: MemoryStats {
             usage: now.memory.bytes,
             limit: now.memory.limit,

@@ -128,10 +128,7 @@ impl Engine {
         };
         let (error, headers) = match self.get_buffered("/_ping", limit).await {
             Ok(response) => (None, response.headers().clone()),
-            Err(error) => (
-                Some(error.to_string()),
-                last.map(|ping| ping.headers).unwrap_or_default(),
-            ),
+            Err(error) => (Some(error.to_string()), last.map_or_default(|ping| ping.headers)),
         };
         let ping = Ping {
             at: Instant::now(),

@@ -184,9 +184,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
 }
 
 fn last_backup(store: &Store, name: &str, node: Option<NodeId>) -> String {
-    backups::saved_at(store, name, node)
-        .map(time_text)
-        .unwrap_or_default()
+    backups::saved_at(store, name, node).map_or_default(time_text)
 }
 
 fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
@@ -214,14 +212,14 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
         .filter(|it| *it > 0)
         .map(|it| Timestamp::ZERO + Duration::from_secs(it));
     ClusterVolume {
-        stale_since: stale_since.map(time_text).unwrap_or_default(),
+        stale_since: stale_since.map_or_default(time_text),
         last_backup: last_backup(store, &volume.name, Some(node)),
         tasks: users.map(|task| task.slot_name()).collect(),
         status: status.unwrap_or_else(|| "current".to_owned()),
         node: store.hostname(node),
         name: volume.name,
         driver: volume.driver,
-        scope: record.map(|it| it.scope.to_string()).unwrap_or_default(),
+        scope: record.map_or_default(|it| it.scope.to_string()),
     }
 }
 

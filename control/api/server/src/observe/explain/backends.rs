@@ -357,7 +357,7 @@ fn describe_unused(store: &Store, route: &Route<'_>, backends: &[Backend<'_>]) -
             .iter()
             .all(|it| it.task.node.and_then(zone_of) == Some(own))
     });
-    let zone = zone.map(|zone| format!(" (zone {zone})")).unwrap_or_default();
+    let zone = zone.map_or_default(|zone| format!(" (zone {zone})"));
     Some(format!(
         "{zone}; {} avoids {}",
         store.hostname(route.node),

@@ -151,8 +151,7 @@ pub fn lookup_without_task(
 fn network_name(store: &Store, network: NetworkId) -> String {
     store
         .network(network)
-        .map(|network| network.spec.name.to_string())
-        .unwrap_or_default()
+        .map_or_default(|network| network.spec.name.to_string())
 }
 
 /// Returns the obstacle to report when `source` shares no network with `service`.

@@ -41,7 +41,7 @@ impl Client {
     pub fn new(acme: &Acme) -> Result<Self, Error> {
         // instant-acme panics if the URL is invalid.
         acme.directory.parse::<hyper::Uri>()?;
-        mesh_identity::tls::install_crypto_provider();
+        mesh_tls::install_provider();
         let mut builder = reqwest::Client::builder()
             .https_only(true)
             .timeout(REQUEST_TIMEOUT);

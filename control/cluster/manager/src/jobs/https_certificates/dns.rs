@@ -13,6 +13,7 @@ use hickory_proto::op::{Message, Query, ResponseCode, update_message};
 use hickory_proto::rr::rdata::TXT;
 use hickory_proto::rr::rdata::tsig::TsigAlgorithm;
 use hickory_proto::rr::{Name, RData, Record, RecordType, TSigner};
+use hickory_proto::serialize::txt::ParseError;
 use mesh_model::content::{Data, Secret};
 use mesh_model::label;
 use mesh_model::route::Host;
@@ -39,6 +40,8 @@ pub enum DnsError {
     Server(#[from] io::Error),
     #[error("invalid DNS message: {0}")]
     Message(#[from] ProtoError),
+    #[error("invalid challenge: {0}")]
+    Challenge(#[from] ParseError),
     #[error("the DNS server has no zone for {0}")]
     Zone(String),
     #[error("the DNS server rejected the update: {0}")]
@@ -176,7 +179,8 @@ async fn update(server: &str, signer: &TSigner, name: Name, value: &str, adds: b
         .all_sections()
         .find(|it| it.record_type() == RecordType::SOA && it.name.zone_of(&name));
     let zone = soa.ok_or_else(|| DnsError::Zone(name.to_string()))?.name.clone();
-    let records = Record::from_rdata(name, 10, RData::TXT(TXT::new(vec![value.to_owned()]))).into();
+    let text = TXT::try_from(value.to_owned())?;
+    let records = Record::from_rdata(name, 10, RData::TXT(text)).into();
     let mut update = if adds {
         update_message::append(records, zone, false, false)
     } else {

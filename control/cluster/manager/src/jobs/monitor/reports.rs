@@ -99,11 +99,7 @@ mod tests {
     #[test]
     fn clock_skew_excludes_time_of_request() {
         let at = |seconds: u64| Timestamp(seconds * 1_000_000_000);
-        let cause = |theirs| {
-            skew(at(theirs), at(100), at(110))
-                .map(|it| it.cause)
-                .unwrap_or_default()
-        };
+        let cause = |theirs| skew(at(theirs), at(100), at(110)).map_or_default(|it| it.cause);
         assert_eq!([cause(98), cause(105), cause(112)], ["", "", ""]);
         assert!(cause(97).contains("clock is 3 s behind") && cause(170).contains("clock is 60 s ahead"));
     }

@@ -169,7 +169,7 @@ fn newest_remnant_comes_first_and_future_backup_last() {
     cluster.run_for(secs(10));
 
     let mut advice = |saved_at: Timestamp| {
-        let meta = cluster.store.backups().map(|it| it.meta).unwrap_or_default();
+        let meta = cluster.store.backups().map_or_default(|it| it.meta);
         let saved = Backups {
             meta,
             saved: [("data".to_owned(), saved_at)].into(),

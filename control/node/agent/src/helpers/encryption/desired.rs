@@ -100,7 +100,7 @@ impl DesiredEncryption {
         let awaited = peers
             .iter()
             .filter(|(_, (_, peer))| stage.tests_paths() && !peer.is_away);
-        let distributed_keys = set.peers.get(&node.id).map(keys).unwrap_or_default();
+        let distributed_keys = set.peers.get(&node.id).map_or_default(keys);
         Some(Self {
             settings,
             distributed_keys,

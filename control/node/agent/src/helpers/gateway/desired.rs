@@ -87,7 +87,7 @@ impl GatewayRenderer {
         if std::mem::replace(&mut self.secrets, secrets) != self.secrets {
             changed.extend(&self.protected);
         }
-        let mut table = self.desired.take().map(|it| it.table).unwrap_or_default();
+        let mut table = self.desired.take().map_or_default(|it| it.table);
         // Remove first, because a new service can have the name of a removed service.
         for id in &changed {
             self.names

@@ -75,10 +75,7 @@ impl Process {
         }
         let table = Arc::new(table);
         let status = self.supervisor.publish(launch.clone(), Arc::clone(&table)).await;
-        self.noticed_at = Instant::now()
-            + status
-                .map(|it| it.notice.min(READINESS_NOTICE))
-                .unwrap_or_default();
+        self.noticed_at = Instant::now() + status.map_or_default(|it| it.notice.min(READINESS_NOTICE));
         self.phase = Phase::Published(launch, table);
     }
 

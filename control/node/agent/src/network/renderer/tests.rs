@@ -26,12 +26,7 @@ impl Incremental {
     /// Updates the network incrementally, and asserts that the result equals a computation from scratch. Returns the
     /// number of DNS names that the incremental update computed.
     pub fn check(&mut self, set: &AssignmentSet, facts: &LocalFacts) -> usize {
-        let holds = self
-            .renderer
-            .facts
-            .as_ref()
-            .map(|it| it.holds.clone())
-            .unwrap_or_default();
+        let holds = self.renderer.facts.as_ref().map_or_default(|it| it.holds.clone());
         let facts = &mut LocalFacts {
             holds,
             ..facts.clone()

@@ -36,14 +36,18 @@ impl SelfSigned {
 
     /// Returns the TLS settings of a server with this certificate, which requires the `client` certificate if set.
     fn acceptor(&self, client: Option<&CertificateDer<'static>>) -> TlsAcceptor {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let verifier = client.map_or_else(WebPkiClientVerifier::no_client_auth, |client| {
             let mut roots = RootCertStore::empty();
             roots.add(client.clone()).unwrap();
-            WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap()
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), mesh_tls::provider())
+                .build()
+                .unwrap()
         });
         let key = PrivateKeyDer::try_from(self.key.serialize_der()).unwrap();
-        let config = ServerConfig::builder().with_client_cert_verifier(verifier);
+        let config = ServerConfig::builder_with_provider(mesh_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_client_cert_verifier(verifier);
         Arc::new(
             config
                 .with_single_cert(vec![self.certificate.der().clone()], key)

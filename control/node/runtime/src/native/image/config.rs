@@ -27,7 +27,7 @@ pub fn read(config: mesh_image::ImageConfig) -> ImageConfig {
         exposed_ports: config.exposed_ports.into_iter().collect(),
         labels: config.labels,
         stop_signal: signal_number(&config.stop_signal),
-        health: config.healthcheck.map(health).unwrap_or_default(),
+        health: config.healthcheck.map_or_default(health),
     }
 }
 

@@ -36,7 +36,7 @@ impl Pass {
             .remove(data)
             .filter(|earlier| earlier.receiving == receiving);
         let is_repeated = earlier.is_some();
-        let digests = earlier.map(|it| it.digests).unwrap_or_default();
+        let digests = earlier.map_or_default(|it| it.digests);
         Self {
             digests,
             is_repeated,

@@ -50,9 +50,7 @@ fn mount_point(mount: &Mount, volumes: &[Volume]) -> MountPoint {
             let volume = volumes.iter().find(|volume| volume.spec.name == name);
             let driver = if driver.is_empty() { LOCAL } else { driver };
             MountPoint {
-                source: volume
-                    .map(|it| it.mountpoint.display().to_string())
-                    .unwrap_or_default(),
+                source: volume.map_or_default(|it| it.mountpoint.display().to_string()),
                 driver: driver.to_owned(),
                 name,
                 ..point("volume")

@@ -170,10 +170,7 @@ fn show((caller, event): (Party, Event)) -> Flow {
             PATH_MAX,
         ),
         status: event.status.map_or(0, u32::from),
-        grpc_status: event
-            .grpc
-            .map(|status| status.name().to_owned())
-            .unwrap_or_default(),
+        grpc_status: event.grpc.map_or_default(|status| status.name().to_owned()),
         duration: event.micros.saturating_mul(1000),
         retries: event.retries.into(),
         ..origin

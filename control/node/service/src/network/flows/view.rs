@@ -58,7 +58,7 @@ fn flow(path: FlowPath, figures: Option<FlowCounters>) -> Flow {
         caller_task: path.caller_task.unwrap_or_default(),
         task: path.task.unwrap_or_default(),
         service: path.service.unwrap_or_default(),
-        ingress_node: path.ingress_node.map(|node| node.to_string()).unwrap_or_default(),
+        ingress_node: path.ingress_node.map_or_default(|node| node.to_string()),
         ..Flow::default()
     }
 }

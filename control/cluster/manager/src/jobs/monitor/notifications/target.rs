@@ -117,7 +117,7 @@ impl Target {
     }
 
     fn client(&self) -> reqwest::Result<Client> {
-        mesh_identity::tls::install_crypto_provider();
+        mesh_tls::install_provider();
         // A redirect would turn the POST into a GET, whose success proves nothing.
         let mut client = Client::builder()
             .timeout(REQUEST_TIMEOUT)
