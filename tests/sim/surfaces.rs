@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mesh_api::engine::service::ServiceStatus;
+use mesh_api::engine::task::TaskCondition;
 use mesh_api::status::{Problem, ProblemKind, Severity, SubjectKind};
-use mesh_core::status::condition::{Condition, is_published};
+use mesh_core::status::condition::is_published;
 use mesh_core::status::rollout::Observer;
 use mesh_core::store::Store;
 use mesh_core::testing::{Behaviour, VirtualCluster, service_spec};
@@ -63,7 +64,9 @@ impl Surfaces {
         });
         let serving: BTreeSet<_> = store
             .service_tasks(service.id)
-            .filter(|task| Condition::of(store, task) == Condition::Serving)
+            .filter(|task| {
+                mesh_convert::task::show(task, store).status.condition == Some(TaskCondition::Serving)
+            })
             .map(|task| task.slot_name())
             .collect();
         Self {
@@ -216,6 +219,36 @@ fn commands_agree_however_tasks_end() {
                     .expect("the update should be valid");
                 run_checked(&mut cluster, &case);
             }
+        }
+    }
+}
+
+#[test]
+fn commands_agree_while_routes_lack_their_authentication() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let mut spec = routed(service_spec("web", 1));
+    spec.labels.extend([(
+        "mesh.route.forward-auth".to_owned(),
+        "http://auth:80/check".to_owned(),
+    )]);
+    let web = cluster.create_service(spec).expect("the spec should be valid");
+    run_checked(&mut cluster, "no service");
+    let auth = cluster
+        .create_service(service_spec("auth", 1))
+        .expect("the spec should be valid");
+    run_checked(&mut cluster, "no route");
+    for (replicas, is_deployed) in [(0, false), (1, true)] {
+        let update = cluster.update_service(auth, |spec| {
+            spec.labels
+                .extend([("mesh.http".to_owned(), "auth.test:80".to_owned())]);
+            spec.mode = ServiceMode::Replicated { replicas };
+        });
+        update.expect("the update should be valid");
+        run_checked(&mut cluster, &format!("{replicas} replicas"));
+        for id in [web, auth] {
+            let service = cluster.store.service(id).expect("the service should exist");
+            let surfaces = Surfaces::of(&cluster.store, service, &[], cluster.now);
+            assert_eq!(surfaces.is_deployed, is_deployed);
         }
     }
 }

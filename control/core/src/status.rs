@@ -10,6 +10,7 @@ pub mod label_findings;
 pub(crate) mod obstacle;
 mod replica;
 pub mod rollout;
+pub mod route_fault;
 mod stale_nodes;
 
 pub use self::drain::immovable_data;

@@ -136,7 +136,7 @@ pub async fn follow(
     }
 }
 
-/// Returns the final status of the rollout. Without `--monitor`, it has ended as soon as the tasks run.
+/// Returns the final status of the rollout. Without `--monitor`, it has ended as soon as all tasks are proven.
 async fn show_progress(
     change: &ServiceChange<'_>,
     prefix: &str,
@@ -149,15 +149,17 @@ async fn show_progress(
         percent_encode(change.id),
         change.previous_version,
         change.rebalance,
-        change.run.map(|run| run.to_string()).unwrap_or_default()
+        change.run.map_or_default(|run| run.to_string())
     );
     let mut progress = Progress::new(flags.quiet, output.interactive).with_prefix(prefix);
     let mut warnings = BTreeSet::new();
     let ended = watch_until(client, &path, |rollout: Rollout| {
-        let is_monitoring = flags.monitor && rollout.state == RolloutState::Monitoring;
+        let is_monitoring =
+            rollout.state == RolloutState::Monitoring && (flags.monitor || rollout.has_unproven_task);
         let mut summary = [&rollout.progress[..], &rollout.notes].concat();
-        summary
-            .extend(is_monitoring.then(|| "verify: Waiting to verify that tasks are stable...".to_owned()));
+        if is_monitoring && flags.monitor {
+            summary.push("verify: Waiting to verify that tasks are stable...".to_owned());
+        }
         progress.show(
             &ProgressView {
                 summary,

@@ -30,8 +30,7 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         _ => rollout
             .failed_task()
             .and_then(|id| store.task(id))
-            .map(|it| show_failure(it))
-            .unwrap_or_default(),
+            .map_or_default(|it| show_failure(it)),
     };
     let advice = "make it close its connections and exit on its stop signal, or use --init (`init: true` in a Compose \
                   file) if it ignores that signal";
@@ -48,6 +47,7 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         error,
         cause,
         is_rollback: rollout.is_rollback(),
+        has_unproven_task: rollout.has_unproven_task,
         warnings: killed
             .map(|it| format!("warning: task {} was {}; {advice}", it.slot_name(), it.status.err))
             .chain(choices.map(|it| format!("warning: {it}")))
@@ -163,6 +163,12 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
             "no node is eligible to run the service, so nothing serves its ports and routes; check its constraints \
              with `meshctl service inspect --pretty`, and the nodes with `meshctl node ls`".to_owned(),
         ),
+        State::Failed(Failure::Route(route, fault)) => {
+            (Reason::Route, format!("the change is applied, but route {route} {fault}"))
+        }
+        State::Failed(Failure::Gateway(fault)) => {
+            (Reason::Route, format!("the change is applied, but {fault}"))
+        }
         State::Failed(Failure::Dependency(awaited)) => {
             let cause = status::dependency_cause(store, service, awaited)
                 .unwrap_or_else(|| "is not ready".to_owned());

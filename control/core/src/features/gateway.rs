@@ -29,6 +29,29 @@ pub fn gateway_nodes(store: &Store) -> impl Iterator<Item = &Arc<Node>> {
         .filter(|node| store.has_gateway() && may_run_gateway(store, node))
 }
 
+/// The reason why no route serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum GatewayFault {
+    #[error("no node matches the gateway's constraint; see `meshctl swarm update --gateway-constraint`")]
+    NoNode,
+    #[error("every node that runs the gateway is down")]
+    NodesDown,
+}
+
+impl GatewayFault {
+    /// Returns `None` if a gateway can serve, or if no service needs one.
+    pub fn of(store: &Store) -> Option<Self> {
+        if !store.has_gateway() || gateway_nodes(store).any(|it| !it.status.state.is_down_or_left()) {
+            return None;
+        }
+        Some(
+            gateway_nodes(store)
+                .next()
+                .map_or(Self::NoNode, |_| Self::NodesDown),
+        )
+    }
+}
+
 /// Returns the secret that `mesh.route.certificate` names for `host`. If several services name one, the newest
 /// secret wins, so that they can move to a new certificate one by one.
 pub fn host_certificate_secret<'s>(store: &'s Store, host: &Host) -> Option<&'s Arc<Secret>> {

@@ -11,7 +11,7 @@ use mesh_model::port::{DYNAMIC_PORTS, Port, Protocol};
 use mesh_model::spec::{Constraint, ConstraintKey, ServiceSpec};
 use mesh_route::{DRAIN_LIMIT, ForwardAuth, Host, Prefix, READINESS_PATH, Route, Scheme, Users};
 
-use super::gateway::gateway_nodes;
+use super::gateway::{GatewayFault, gateway_nodes};
 use crate::command::refusal::Refusal;
 use crate::store::{Store, UniqueValue};
 
@@ -310,13 +310,6 @@ pub fn disabled_reason<'a>(store: &Store, route: &'a Route) -> Option<Disabled<'
     (!is_routed).then_some(Disabled::UnroutedAuthenticator { service, port: *port })
 }
 
-/// Returns the warning that no node runs the gateway, if that is the case although a route exists.
-pub fn no_gateway_warning(store: &Store) -> Option<&'static str> {
-    (store.has_gateway() && gateway_nodes(store).next().is_none()).then_some(
-        "no node matches the gateway's constraint; see `meshctl swarm update --gateway-constraint`",
-    )
-}
-
 /// Returns a warning if a change from `old` to `new` removes a route whose requests get less time than the user expects.
 fn removal_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
     let is_cut =
@@ -349,9 +342,9 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
     ));
     all.extend(old.and_then(|old| removal_warning(&old.spec, spec)));
     all.extend(
-        no_gateway_warning(after)
+        GatewayFault::of(after)
             .filter(|_| spec.uses_gateway())
-            .map(str::to_owned),
+            .map(|it| it.to_string()),
     );
     all.extend(
         exposures(spec).filter(|it| old.is_none_or(|old| exposures(&old.spec).all(|known| known != *it))),

@@ -17,9 +17,12 @@ use mesh_model::object::{
     CanaryStage, EndedRun, ScheduleStatus, Service, Task, TaskCause, UpdateFailure, UpdateState, UpdateStatus,
 };
 use mesh_model::time::Timestamp;
+use mesh_route::Route;
 
 use super::condition::is_published;
 use super::obstacle::Obstacle;
+use super::route_fault::RouteFault;
+use crate::features::gateway::GatewayFault;
 use crate::leader::orchestrate::slot::Slot;
 use crate::leader::orchestrate::succession::start_grace;
 use crate::leader::orchestrate::task_facts::ended_by_itself;
@@ -42,6 +45,8 @@ pub struct Rollout<'a> {
     pub awaited: Option<Dependency>,
     /// The update or rollback that the observed change has caused.
     pub update: Option<&'a UpdateStatus>,
+    /// Whether a task has only just started, and nothing shows yet that its program works.
+    pub has_unproven_task: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -88,6 +93,10 @@ pub enum Failure<'a> {
     KeepsFailing,
     /// The service is global and has a published port or a route, but no node can run its tasks.
     NoEligibleNode,
+    /// The tasks run, but this route does not serve. The service has the route, or is its authentication service.
+    Route(&'a Route, RouteFault<'a>),
+    /// The tasks run, but no gateway serves the service's routes.
+    Gateway(GatewayFault),
     Dependency(Dependency),
     Run(&'a EndedRun),
     /// Another change has replaced the awaited spec or run, or has removed the service.
@@ -207,12 +216,14 @@ impl Observer {
                 }
             }
             _ if service.spec.mode.is_job() => State::Complete(Completion::JobComplete),
+            _ if let Some(failure) = route_failure(store, service) => State::Failed(failure),
             _ if is_held && !is_monitored => State::Held,
             _ if is_monitored || is_updating(service) => State::Monitoring,
             _ if replicas.have_finished() => State::Complete(Completion::Finished),
             _ => State::Complete(Completion::Running),
         };
         Rollout {
+            has_unproven_task: state == State::Monitoring && replicas.has_unproven_task(service, now),
             state,
             replicas,
             awaited,
@@ -231,6 +242,16 @@ impl Observer {
             Some(_) => State::Complete(Completion::JobComplete),
         }
     }
+}
+
+/// Returns the reason why requests fail although all tasks of `service` serve.
+fn route_failure<'a>(store: &'a Store, service: &'a Service) -> Option<Failure<'a>> {
+    if service.spec.uses_gateway()
+        && let Some(fault) = GatewayFault::of(store)
+    {
+        return Some(Failure::Gateway(fault));
+    }
+    RouteFault::of_service(store, service).map(|(route, fault)| Failure::Route(route, fault))
 }
 
 impl Rollout<'_> {
@@ -261,7 +282,11 @@ impl Rollout<'_> {
                     .max_by_key(|it| it.age())?
                     .id,
             ),
-            Failure::NoEligibleNode | Failure::Dependency(_) | Failure::Superseded => None,
+            Failure::NoEligibleNode
+            | Failure::Route(..)
+            | Failure::Gateway(_)
+            | Failure::Dependency(_)
+            | Failure::Superseded => None,
         }
     }
 }

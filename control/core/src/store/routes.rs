@@ -22,6 +22,8 @@ pub(super) struct RouteIndex {
     hosts: Users<Host>,
     /// The secrets for basic authentication, by name.
     passwords: Users<String>,
+    /// The services for `forward-auth`, by name.
+    authenticators: Users<String>,
 }
 
 impl RouteIndex {
@@ -51,6 +53,9 @@ impl RouteIndex {
             );
             for route in &spec.routing().routes {
                 mark_user(&mut self.hosts, &route.host, *id, is_added);
+                if let Some(auth) = &route.options.forward_auth {
+                    mark_user(&mut self.authenticators, &auth.service, *id, is_added);
+                }
             }
             for name in spec.routing().password_secrets() {
                 mark_user(&mut self.passwords, name, *id, is_added);
@@ -115,6 +120,21 @@ impl Store {
     ) -> impl Iterator<Item = (&'a Arc<Service>, &'a Route)> + use<'a> {
         self.host_routes(host)
             .chain(host.wildcard().into_iter().flat_map(|it| self.host_routes(&it)))
+    }
+
+    /// Returns the routes that use the service `name` for `forward-auth`.
+    pub(crate) fn routes_authenticated_by<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Route> {
+        let users = self.routes.authenticators.get(name).into_iter().flatten();
+        users
+            .filter_map(|id| self.service(*id))
+            .flat_map(|it| &it.spec.routing().routes)
+            .filter(move |route| {
+                route
+                    .options
+                    .forward_auth
+                    .as_ref()
+                    .is_some_and(|it| it.service == name)
+            })
     }
 
     /// Returns the services that publish the TCP `port`, in either mode.

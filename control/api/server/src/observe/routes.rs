@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use mesh_api::route::{RouteReport, RouteSummary, fallback_ports, scheme_name};
-use mesh_core::features::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::features::gateway::GatewayFault;
+use mesh_core::features::routes::disabled_reason;
 use mesh_core::features::{certificates, gateway};
 use mesh_core::store::Store;
 use mesh_manager::node_clients::NodeClients;
@@ -27,8 +28,8 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteRep
     let store = api.cluster.manager()?.read().await?;
     let clients = api.cluster.node_clients().unwrap_or_default();
     let nodes: Vec<&Node> = gateway::gateway_nodes(&store).map(AsRef::as_ref).collect();
-    let mut warnings: BTreeSet<_> = no_gateway_warning(&store)
-        .map(str::to_owned)
+    let mut warnings: BTreeSet<_> = GatewayFault::of(&store)
+        .map(|it| it.to_string())
         .into_iter()
         .collect();
     let counts = backend_counts(&api, &store, &clients)

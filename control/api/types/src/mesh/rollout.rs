@@ -31,6 +31,8 @@ pub struct Rollout {
     pub replicas: Vec<ReplicaProgress>,
     /// Whether the awaited change is being rolled back, or is a rollback.
     pub is_rollback: bool,
+    /// Whether a task is monitored that has neither passed a health check nor begun to listen, and so may exit at once.
+    pub has_unproven_task: bool,
     /// One message for each task that had to be killed.
     pub warnings: Vec<String>,
     /// In a stack, the revisions of the running tasks. `null` stands for a task that no kept revision defines.
@@ -53,7 +55,8 @@ pub enum RolloutState {
 
 /// The reason for a state. For `Complete`: `Finished`, `JobComplete`, `Scheduled` or `NoEligibleNode`. For `Held` and
 /// `Failed`: `Canary`, `CanaryUndecided` or `Paused`. For `Failed` also: `RolledBack`, `TaskFailed`, `KeepsFailing`,
-/// `NotListening`, `Dependency`, `RunFailed`, `Superseded`, or `NoEligibleNode` if the service has a port or a route.
+/// `NotListening`, `Route`, `Dependency`, `RunFailed`, `Superseded`, or `NoEligibleNode` if the service has a port or a
+/// route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutReason {
     Finished,
@@ -67,6 +70,7 @@ pub enum RolloutReason {
     TaskFailed,
     KeepsFailing,
     NotListening,
+    Route,
     Dependency,
     RunFailed,
     Superseded,

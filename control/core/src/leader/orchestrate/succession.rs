@@ -108,8 +108,7 @@ fn listening(task: &Task) -> BTreeSet<u16> {
     task.status
         .container
         .as_ref()
-        .map(|it| it.listening.clone())
-        .unwrap_or_default()
+        .map_or_default(|it| it.listening.clone())
 }
 
 pub(crate) fn start_grace(task: &Task) -> Duration {
@@ -136,7 +135,7 @@ pub(crate) fn missing_port(service: &Service, task: &Task) -> Option<u16> {
 /// Returns the declared ports among the old task's `ports`. If the update replaces all of them, returns the new ones.
 fn required(service: &Service, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
     let now = declared(&service.spec);
-    let before = service.previous_spec.as_deref().map(declared).unwrap_or_default();
+    let before = service.previous_spec.as_deref().map_or_default(declared);
     if now.is_disjoint(ports) && !before.is_disjoint(ports) {
         &now - &before
     } else {
@@ -145,7 +144,7 @@ fn required(service: &Service, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
 }
 
 /// Returns the TCP ports that `spec` publishes, routes or proxies.
-fn declared(spec: &ServiceSpec) -> BTreeSet<u16> {
+pub(crate) fn declared(spec: &ServiceSpec) -> BTreeSet<u16> {
     let published = spec
         .endpoint
         .ports

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mesh_model::id::ServiceId;
+use mesh_model::label::GATEWAY_CONSTRAINT;
 use mesh_model::object::{ContainerStatus, Health};
 use mesh_model::port::{Protocol, PublishMode, PublishedPort};
 use mesh_model::spec::{
@@ -10,9 +11,10 @@ use mesh_model::spec::{
 };
 
 use super::*;
+use crate::features::gateway::GatewayFault;
 use crate::status::rollout::{Completion, Failure, Observer, State};
 use crate::status::{Counts, Replica};
-use crate::testing::{Behaviour, VirtualCluster, network_spec, service_spec, volume};
+use crate::testing::{Behaviour, VirtualCluster, init_request, network_spec, service_spec, volume};
 
 const SETTLE: Duration = Duration::from_secs(10);
 
@@ -116,6 +118,46 @@ fn published_service_without_node_fails_its_rollout() {
         .push("node.hostname==n9".parse().unwrap());
     let id = start(&mut cluster, spec);
     assert_eq!(rollout(&cluster, id), State::Failed(Failure::NoEligibleNode));
+}
+
+#[test]
+fn routed_service_without_gateway_node_fails_its_rollout() {
+    let mut init = init_request();
+    init.spec
+        .labels
+        .extend([(GATEWAY_CONSTRAINT.to_owned(), "node.labels.edge==1".to_owned())]);
+    let mut cluster = VirtualCluster::with(init, 1, 1);
+    let mut spec = service_spec("web", 1);
+    spec.labels
+        .extend([("mesh.http".to_owned(), "a.test:80".to_owned())]);
+    let id = start(&mut cluster, spec);
+    assert_eq!(
+        rollout(&cluster, id),
+        State::Failed(Failure::Gateway(GatewayFault::NoNode))
+    );
+}
+
+#[test]
+fn silent_task_is_proven_by_time_unless_it_should_listen() {
+    for (spec, is_unproven_later) in [
+        (service_spec("web", 1), false),
+        (published(service_spec("web", 1)), true),
+    ] {
+        let mut cluster = VirtualCluster::new(1, 1);
+        let id = start(&mut cluster, spec);
+        let started = oldest(&cluster, id).task.running_at.unwrap();
+        let service = cluster.store.service(id).unwrap();
+        let is_unproven = |millis| {
+            let now = started + Duration::from_millis(millis);
+            Observer::new(0)
+                .rollout(&cluster.store, service, now)
+                .has_unproven_task
+        };
+        assert_eq!(
+            [500, 2000, 6000].map(is_unproven),
+            [true, is_unproven_later, false]
+        );
+    }
 }
 
 #[test]

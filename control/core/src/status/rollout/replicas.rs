@@ -1,17 +1,22 @@
 //! Counts the replicas of a service that have reached its spec.
 
-use mesh_model::object::{Service, Startup, Task};
+use std::time::Duration;
+
+use mesh_model::object::{Health, Service, Startup, Task};
 use mesh_model::spec::ServiceMode;
 use mesh_model::time::Timestamp;
 
 use crate::leader::orchestrate::outdated::is_stopping;
 use crate::leader::orchestrate::slot::Slot;
-use crate::leader::orchestrate::succession::missing_port;
+use crate::leader::orchestrate::succession::{declared, missing_port};
 use crate::leader::orchestrate::task_facts::is_unschedulable;
 use crate::leader::orchestrate::update_status::is_updating;
 use crate::status::condition::serves;
 use crate::status::{Replica, eligible_nodes};
 use crate::store::Store;
+
+/// Time for which a program must run if it has neither a health check nor a port that could show that it works.
+const PROOF_TIME: Duration = Duration::from_secs(1);
 
 /// The replicas of a service. A global service has one on each eligible node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -97,6 +102,18 @@ impl<'a> Replicas<'a> {
             .iter()
             .filter_map(|it| it.current)
             .any(|task| task.status.startup() == Startup::Opening)
+    }
+
+    /// Returns whether a task has neither passed a health check nor begun to listen. Without a declared TCP port,
+    /// [`PROOF_TIME`] is proof too.
+    pub(super) fn has_unproven_task(&self, service: &Service, now: Timestamp) -> bool {
+        let should_listen = !declared(&service.spec).is_empty();
+        self.all.iter().filter_map(|it| it.current).any(|task| {
+            let container = task.status.container.as_ref();
+            let has_proof = container.is_some_and(|it| it.health != Health::None || !it.listening.is_empty());
+            let is_young = task.running_at.is_some_and(|at| now < at + PROOF_TIME);
+            !has_proof && (should_listen || is_young)
+        })
     }
 
     pub(super) fn has_unschedulable_task(&self) -> bool {

@@ -54,6 +54,7 @@ impl Observer {
                     replicas: Replicas::default(),
                     awaited: None,
                     update: None,
+                    has_unproven_task: false,
                 },
                 |service| self.of_member(store, member, service, now),
             );

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use mesh_api::policy::CheckStatus;
-use mesh_core::features::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::features::gateway::GatewayFault;
+use mesh_core::features::routes::disabled_reason;
 use mesh_core::features::{certificates, gateway, policy};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::gateway_endpoint;
@@ -236,7 +237,7 @@ impl Explainer<'_> {
         serving.sort_by_key(|node| &node.description.hostname);
         let problems = gateway::gateway_nodes(store).filter_map(|node| node_problem(&clients, node, route));
         let problems = problems
-            .chain(no_gateway_warning(store).map(str::to_owned))
+            .chain(GatewayFault::of(store).map(|it| it.to_string()))
             .collect::<Vec<_>>()
             .join("; ");
         if serving.is_empty() {
