@@ -277,7 +277,8 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
     }
     let endpoint = target.endpoint()?;
     let client = Client::new(endpoint.clone());
-    match command {
+    let lists_problems = matches!(command, Command::Status(_) | Command::Doctor(_));
+    let result = match command {
         Command::System(system::Verb::DialStdio) => system::dial_stdio(&endpoint).await,
         Command::Version(args) => version::run(&args, &client, output).await,
         Command::Certificate(verb) => certificate::run(verb, &client, output).await,
@@ -330,7 +331,14 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         | Command::Lab(_)
         | Command::Man { .. }
         | Command::Completion(_) => Ok(()),
+    };
+    if client.http().has_seen_stale_view() && !lists_problems {
+        output.note(
+            "warning: the manager cannot store changes, so tasks that it shows as running may have ended; see \
+             `meshctl status`",
+        );
     }
+    result
 }
 
 impl Target {

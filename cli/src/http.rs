@@ -4,6 +4,8 @@ mod connections;
 pub mod upload;
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +37,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 pub struct HttpClient {
     endpoint: Endpoint,
     connections: Connections,
+    has_seen_stale_view: Arc<AtomicBool>,
 }
 
 impl HttpClient {
@@ -43,7 +46,13 @@ impl HttpClient {
         Self {
             endpoint,
             connections: Connections::default(),
+            has_seen_stale_view: Arc::default(),
         }
+    }
+
+    /// Returns whether a successful response has come from a manager that cannot store changes.
+    pub fn has_seen_stale_view(&self) -> bool {
+        self.has_seen_stale_view.load(Ordering::Relaxed)
     }
 
     /// Returns the daemon's address in the format of `--host`.
@@ -270,6 +279,8 @@ impl HttpClient {
 
     async fn check_status(&self, response: Response<Incoming>) -> Result<Response<Incoming>, CliError> {
         if response.status().is_success() {
+            let is_stale = response.headers().contains_key(mesh_api::STALE_VIEW_HEADER);
+            self.has_seen_stale_view.fetch_or(is_stale, Ordering::Relaxed);
             Ok(response)
         } else {
             Err(self.error_response(response).await)

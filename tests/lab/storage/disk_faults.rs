@@ -360,12 +360,66 @@ fn worker_restarts_task_whose_end_is_not_acknowledged() {
     disks.inject(1, Fault::Frozen);
     crash_and_await_restart(&lab, &task);
     lab.wait("a stale view", || is_view_stale(&lab).then_some(()));
+    let listed = lab.ctl(&["service", "ps", "web"]);
+    assert!(
+        listed.stderr.contains("cannot store changes"),
+        "{}",
+        listed.stderr
+    );
 
     disks.repair(1, Fault::Frozen);
     lab.wait("the cluster to be well", || {
         let is_well = lab.running("web").len() == 1 && problems(&lab, 1).is_empty();
         lab.client(|| whoami(on(2, 8080))).ok().filter(|_| is_well)
     });
+}
+
+/// Requests per second with which a half-alive manager is compared with one that is switched off.
+const RATE: u32 = 20;
+
+/// Applies `impair` to the only manager of a new lab, and crashes a task. Returns the number of lost requests.
+fn lost_requests(name: &str, impair: impl FnOnce(&Lab, &Disks<'_>)) -> usize {
+    let lab = Lab::up(name, 2);
+    let disks = Disks::mount(&lab, 1, disk_size());
+    let task = create_on_worker(&lab, "");
+    lab.wait_converged();
+    let stop = AtomicBool::new(false);
+    let requests = thread::scope(|scope| {
+        let stopped = StopOnDrop(&stop);
+        let requests = scope.spawn(|| lab.client(|| load(&[on(2, 8080)], RATE, &stop)));
+        impair(&lab, &disks);
+        crash_and_await_restart(&lab, &task);
+        drop(stopped);
+        requests.join().unwrap()
+    });
+    println!(
+        "{name}: {} requests served, {} lost",
+        requests.done,
+        requests.failed.len()
+    );
+    requests.failed.len()
+}
+
+#[test]
+#[ignore = "slow"]
+fn half_alive_manager_loses_no_more_requests_than_dead_one() {
+    let switched_off = lost_requests("mgroff", |lab, _| lab.fault(&["crash", "n1"]));
+    let hung = lost_requests("mgrhung", |_, disks| disks.inject(1, Fault::Frozen));
+    let failed = lost_requests("mgrfail", |_, disks| disks.inject(1, Fault::Failed));
+    let new_session = lost_requests("mgrsess", |lab, disks| {
+        disks.inject(1, Fault::Frozen);
+        lab.fault(&["term", "n2"]);
+        lab.fault(&["start", "n2"]);
+        lab.wait_state(2, "active");
+    });
+    // The time that a process takes to start differs between runs, by less than a second.
+    let limit = switched_off + RATE as usize;
+    for lost in [hung, failed, new_session] {
+        assert!(
+            lost <= limit,
+            "{lost} requests were lost, and {switched_off} without the manager"
+        );
+    }
 }
 
 /// Injects `fault` into the disk of an idle cluster's only manager. Checks that the operator learns of it, and that a

@@ -37,7 +37,8 @@ impl<'a> Disks<'a> {
 
     fn add(&self, node: u8, bytes: u64) {
         let lab = self.0;
-        let (directory, name) = (lab.disk(node), node_name(node).to_string());
+        let directory = lab.disk(node);
+        let name = node_name(node).to_string();
         let aside = directory.with_extension("aside");
         // Keep the disk image in memory. If all images were on one real disk, one manager's writes would delay the
         // other managers.

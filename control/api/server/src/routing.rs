@@ -13,6 +13,7 @@ pub mod remote_api;
 pub mod route;
 pub mod router;
 pub mod routes;
+mod stale_view;
 pub mod state;
 pub mod streams;
 mod task_node;

@@ -44,6 +44,9 @@ pub const API_VERSION: &str = "1.53";
 /// The oldest supported Engine API version.
 pub const MIN_API_VERSION: &str = "1.24";
 
+/// The response header with which a manager marks a stale view of the cluster, because it cannot store changes.
+pub const STALE_VIEW_HEADER: &str = "mesh-stale-view";
+
 /// Returns whether `value` equals its default, in which case it is omitted from the JSON.
 pub(crate) fn blank<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

@@ -9,6 +9,7 @@ use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, LeaderClient, T
 use mesh_model::version::{NeedsUpgrade, VersionRange};
 
 use super::route::Route;
+use super::stale_view;
 use super::state::Api;
 use crate::error::ApiError;
 use crate::http::body::read_up_to;
@@ -17,12 +18,12 @@ use crate::http::body::read_up_to;
 /// responds and `Route::is_repeatable` allows a retry.
 pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Response, ApiError> {
     let Some(leader) = api.cluster.leader_client() else {
-        return Ok((route.handler)(request, api).await);
+        return Ok(stale_view::serve(api, route, request).await);
     };
     let safe = request.method().is_safe();
     let forward = |request| async {
         match send(&leader, request).await? {
-            Forwarded::Local(request) => Ok((route.handler)(request, api.clone()).await),
+            Forwarded::Local(request) => Ok(stale_view::serve(api.clone(), route, request).await),
             Forwarded::Answered(response) => Ok(response),
         }
     };

@@ -11,7 +11,7 @@ use super::access::{RedactionLimit, authorize};
 use super::route::{Route, ServedBy};
 use super::state::Api;
 use super::streams::{Streams, limit_streams};
-use super::{data_access, exec_relay, forward, media_types, older_versions, routes, task_node};
+use super::{data_access, exec_relay, forward, media_types, older_versions, routes, stale_view, task_node};
 use crate::cluster::audit;
 use crate::docker::engine::{ClientUri, pass_to_engine};
 use crate::docker::standalone::handlers as standalone;
@@ -147,7 +147,7 @@ async fn dispatch_forwarded(api: Api, route: &'static Route, request: Request) -
         ServedBy::TaskNode(operation) => {
             task_node::handle_on_leader(api, operation, &route.handler, request).await
         }
-        _ => Ok((route.handler)(request, api).await),
+        _ => Ok(stale_view::serve(api, route, request).await),
     }
 }
 
@@ -167,7 +167,7 @@ fn strip_version(request: &mut Request) -> Result<(), ApiError> {
         request
             .extensions_mut()
             .insert(ClientVersion(version_number(version)));
-        let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let query = asked.query().map_or_default(|query| format!("?{query}"));
         if let Ok(uri) = format!("{path}{query}").parse() {
             *request.uri_mut() = uri;
         }

@@ -101,6 +101,11 @@ impl Monitor {
         self.0.lock().blocked_ports = problems;
     }
 
+    /// Returns whether a write has failed, and nothing has reached `store` since.
+    pub fn has_write_failed(&self, store: &Store) -> bool {
+        self.0.lock().ledger.failure(store).is_some()
+    }
+
     /// Returns the problems that the manager `hostname` has observed itself: a stale view, each receiver whose last
     /// request has failed, and each blocked port of a gateway.
     ///
