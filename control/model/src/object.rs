@@ -443,7 +443,7 @@ impl Task {
             .container
             .as_ref()
             .filter(|it| it.pid != 0 || it.exit_code.is_some());
-        started.map(|container| container.local_data).unwrap_or_default()
+        started.map_or_default(|container| container.local_data)
     }
 
     /// Returns whether the task is running, is meant to keep running, and is healthy or has no health check.
@@ -541,9 +541,14 @@ impl Task {
 
     /// Returns the task's name without its ID, such as `db.1`.
     pub fn slot_name(&self) -> String {
+        format!("{}.{}", self.service_name, self.slot_text())
+    }
+
+    /// Returns the slot in the task's name: its number, or the ID of its node if the service is global.
+    pub fn slot_text(&self) -> String {
         match (self.slot, self.node) {
-            (0, Some(node)) => format!("{}.{node}", self.service_name),
-            _ => format!("{}.{}", self.service_name, self.slot),
+            (0, Some(node)) => node.to_string(),
+            _ => self.slot.to_string(),
         }
     }
 }

@@ -8,6 +8,7 @@ pub mod debug;
 mod engine_containers;
 pub mod exec;
 pub mod filter;
+pub(crate) mod logged_tasks;
 pub mod logs;
 pub mod port_forward;
 pub(crate) mod retained_logs;

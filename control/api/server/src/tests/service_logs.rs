@@ -275,8 +275,8 @@ async fn retained_logs_of_service_are_read_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_that_disappears_during_read_never_needs_inspection() {
-    for (parameter, expected) in [("slots=1", 1), ("slots=0", 0)] {
+async fn task_that_disappears_during_read_keeps_its_lines() {
+    for (parameter, has_slot) in [("slots=1", true), ("slots=0", false)] {
         let (release, released) = tokio::sync::oneshot::channel::<()>();
         let (opened, is_opened) = tokio::sync::oneshot::channel();
         let late = stream::once(async move {
@@ -304,7 +304,12 @@ async fn task_that_disappears_during_read_never_needs_inspection() {
         };
         let path = format!("/services/web/logs?stdout=1&details=1&{parameter}");
         let ((lines, failure), ()) = tokio::join!(read(&client, &path), remove);
-        assert_eq!((lines.len(), failure), (expected, None), "{parameter}");
-        assert!(lines.iter().all(|it| it.ends_with(",slot=1 a")), "{lines:?}");
+        assert_eq!((lines.len(), failure), (1, None), "{parameter}");
+        assert_eq!(lines[0].ends_with(",slot=1 a"), has_slot, "{lines:?}");
+        // A client without the slot can inspect the task once.
+        for is_found in [!has_slot, false] {
+            let (status, _) = client.ask("GET", &format!("/tasks/{}", task.id), "").await;
+            assert_eq!(status.is_success(), is_found, "{parameter}");
+        }
     }
 }

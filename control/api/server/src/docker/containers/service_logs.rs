@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -37,7 +38,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::logs::{self, LogFormat};
-use super::retained_logs;
+use super::{logged_tasks, retained_logs};
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::NodeError;
 use crate::error::ApiError;
@@ -157,15 +158,15 @@ enum Scope {
 impl Scope {
     /// Returns a log source for each requested task that has been assigned to a node.
     fn sources(&self, store: &Store) -> Vec<Source> {
-        let source = |task: &Task| {
+        let source = |task: &Arc<Task>| {
             let node = task.node?;
             Some(Source {
                 task: task.id,
                 node,
                 host: store.hostname(node),
                 context: context(node, task.service, task.id),
-                slot: slot_of(task),
-                is_retained: false,
+                slot: task.slot_text(),
+                stored: Some(Arc::clone(task)),
                 had_started: task.status.state >= TaskState::Running,
                 since: Timestamp::ZERO,
             })
@@ -176,13 +177,13 @@ impl Scope {
                 .map(|service| service.id)
                 .flat_map(|id| Self::Service(id).sources(store))
                 .collect(),
-            Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
+            Self::Service(id) => store.service_tasks(id).filter_map(source).collect(),
             Self::Slot(id, _) => store
                 .service_tasks(id)
-                .filter(|task| self.has_slot(&slot_of(task)))
-                .filter_map(|task| source(task))
+                .filter(|task| self.has_slot(&task.slot_text()))
+                .filter_map(source)
                 .collect(),
-            Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
+            Self::Task(id) => store.task(id).and_then(source).into_iter().collect(),
         }
     }
 
@@ -214,14 +215,6 @@ impl Scope {
     }
 }
 
-/// Returns the slot in the name of `task`: its number, or the ID of its node if the service is global.
-fn slot_of(task: &Task) -> String {
-    match task.node {
-        Some(node) if task.slot == 0 => node.to_string(),
-        _ => task.slot.to_string(),
-    }
-}
-
 /// A task whose log is read.
 #[derive(Debug, Clone)]
 struct Source {
@@ -232,8 +225,8 @@ struct Source {
     /// The node, service and task IDs that precede each line if the client requests `details`.
     context: String,
     slot: String,
-    /// Whether the task had already left the store when the request arrived.
-    is_retained: bool,
+    /// The task, unless it had already left the store when the request arrived.
+    stored: Option<Arc<Task>>,
     /// Whether the task had started when the request arrived. If it had not, its log is followed from the beginning,
     /// regardless of `tail`.
     had_started: bool,
@@ -393,7 +386,7 @@ impl Collector {
                 host: store.hostname(node),
                 context: context(node, service, task),
                 slot,
-                is_retained: true,
+                stored: None,
                 had_started: true,
                 since: Timestamp::ZERO,
             };
@@ -483,10 +476,14 @@ impl Collector {
     }
 
     async fn send_record(&self, source: &mut Source, record: &LogRecord) -> Result<(), ClientDisconnected> {
-        let has_slot = self.slots || source.is_retained;
-        // Docker's CLI inspects a task at its first line, and exits if the task is gone.
-        if self.details && !has_slot && source.since == Timestamp::ZERO && !self.is_stored(source.task) {
-            return Ok(());
+        let has_slot = self.slots || source.stored.is_none();
+        let is_first_line = source.since == Timestamp::ZERO;
+        if self.details
+            && !has_slot
+            && is_first_line
+            && let Some(task) = &source.stored
+        {
+            logged_tasks::keep(task);
         }
         source.since = Timestamp(record.time.0.saturating_add(1));
         let details = self.details.then(|| {
@@ -498,11 +495,6 @@ impl Collector {
         });
         let chunk = self.format.write(record, details.as_deref());
         self.sender.send(chunk).await.map_err(|_| ClientDisconnected)
-    }
-
-    fn is_stored(&self, task: TaskId) -> bool {
-        let replicated = self.api.cluster.manager();
-        replicated.is_ok_and(|it| it.store().task(task).is_some())
     }
 
     /// Sends a final error frame that explains why some logs are incomplete, as Docker does. Sends nothing if the
@@ -592,7 +584,7 @@ mod tests {
             host: String::new(),
             context: String::new(),
             slot: String::new(),
-            is_retained: false,
+            stored: None,
             had_started,
             since: Timestamp::ZERO,
         };

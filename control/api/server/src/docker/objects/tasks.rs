@@ -15,6 +15,7 @@ use mesh_core::store::Store;
 use mesh_model::object::{Task, TaskState};
 
 use crate::cluster::ClusterApi;
+use crate::docker::containers::logged_tasks;
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
 use crate::http::response;
@@ -49,7 +50,11 @@ pub async fn inspect(
     Path(id): Path,
 ) -> Result<JsonResponse<WireTask>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
-    let found = store.find_task(&id).map_err(Refusal::from)?;
+    let logged = logged_tasks::take(&id);
+    let found = store
+        .find_task(&id)
+        .or_else(|error| logged.as_ref().ok_or(error))
+        .map_err(Refusal::from)?;
     Ok(JsonResponse(task::show(found, &store)))
 }
 

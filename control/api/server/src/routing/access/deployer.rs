@@ -8,6 +8,7 @@ use mesh_core::store::Store;
 use mesh_model::label::STACK;
 
 use super::denied;
+use crate::docker::containers::logged_tasks;
 use crate::error::ApiError;
 use crate::http::extract::{IsDeployer, Params, RawPath};
 use crate::routing::route::{Route, Scope};
@@ -22,7 +23,14 @@ pub fn admit(store: &Store, stack: &str, route: &Route, request: &mut Request) -
         Some(Scope::Filtered) => add_filter(stack, request).map(|()| true)?,
         Some(Scope::OwnStack) => name == stack,
         Some(Scope::OwnService) => store.find_service(&name).is_ok_and(|it| owns(it.id)),
-        Some(Scope::OwnTask) => store.find_task(&name).is_ok_and(|it| owns(it.service)),
+        Some(Scope::OwnTask) => {
+            let task = store
+                .find_task(&name)
+                .ok()
+                .cloned()
+                .or_else(|| logged_tasks::find(&name));
+            task.is_some_and(|it| owns(it.service))
+        }
     };
     if !is_allowed {
         return Err(denied(&format!(
