@@ -72,3 +72,30 @@ fn starved_node_is_named_and_its_slow_task_survives() {
     });
     lab.wait("the problems to end", || outline(&lab).is_empty().then_some(()));
 }
+
+/// The check first times out before the monitor has taken the three samples that it needs.
+#[test]
+#[ignore = "saturates the CPUs"]
+fn first_timeout_on_starved_node_does_not_stop_task() {
+    let lab = Lab::up("sudden", 1);
+    import_busybox(&lab, 1);
+    let create = ["service", "create", "-q", "--stop-grace-period", "0s", "--name"];
+    #[rustfmt::skip]
+    let web = [
+        "web", "--health-cmd", "if [ -e /slow ]; then sleep 60; fi", "--health-retries", "1",
+        "--health-interval", "200ms", "--health-timeout", "500ms", "--health-start-period", "1m",
+        "busybox", "sleep", "3600",
+    ];
+    lab.ctl(&[&create[..], &web].concat()).ok();
+    let spinners = "while :; do :; done & ".repeat(4 * available_parallelism().unwrap().get());
+    let script = format!("until [ -e /spin ]; do sleep 0.1; done; {spinners} wait");
+    lab.ctl(&[&create[..], &["hog", "busybox", "sh", "-c", &script]].concat())
+        .ok();
+    lab.ctl(&["exec", "hog.1", "sh", "-c", ": > /spin"]).ok();
+    lab.ctl(&["exec", "web.1", "sh", "-c", ": > /slow"]).ok();
+
+    lab.wait("n1 to explain the problem of web", || {
+        (outline(&lab) == [["node-starved", "n1", "web"]]).then_some(())
+    });
+    assert_eq!(lab.must("service ps -q web").lines().count(), 1);
+}

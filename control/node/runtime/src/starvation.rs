@@ -8,7 +8,7 @@ mod counters;
 mod detector;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mesh_model::id::TaskId;
@@ -23,6 +23,8 @@ use crate::Runtime;
 
 /// Time between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between the two samples that [`Starvation::measure`] takes.
+const MEASUREMENT_TIME: Duration = Duration::from_millis(500);
 
 /// A resource of which a node can be starved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,39 +52,76 @@ pub struct Shortage {
 
 /// The starvation of one node. Clones share the state. Without a [monitor](Self::monitor), the node is never starved.
 #[derive(Debug, Clone, Default)]
-pub struct Starvation(Arc<Mutex<Detector>>);
+pub struct Starvation(Arc<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    detector: Mutex<Detector>,
+    /// The start of the monitor, from which the samples count their time.
+    start: OnceLock<Instant>,
+    /// The end of the last measurement. The lock is held during a measurement.
+    measured_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+/// Reads the machine's counters. If `/proc` cannot be read, the zeros make the machine count as not saturated.
+async fn sample_machine(start: Instant) -> Sample {
+    let machine = spawn_blocking(MachineCounters::read).await.ok().flatten();
+    Sample {
+        at: start.elapsed(),
+        machine: machine.unwrap_or_default(),
+        tasks: None,
+    }
+}
+
+async fn sample_all(start: Instant, runtime: &dyn Runtime) -> Sample {
+    let mut sample = sample_machine(start).await;
+    sample.tasks = Some(runtime.counters().await);
+    sample
+}
 
 impl Starvation {
     /// Samples the machine, and the tasks of `runtime` while the machine is saturated. Never returns.
     pub async fn monitor(self, runtime: Arc<dyn Runtime>) {
-        let start = Instant::now();
+        let start = *self.0.start.get_or_init(Instant::now);
         let mut previous: Option<Sample> = None;
         loop {
-            // If `/proc` cannot be read, the zeros make the machine count as not saturated.
-            let machine = spawn_blocking(MachineCounters::read).await.ok().flatten();
-            let mut sample = Sample {
-                at: start.elapsed(),
-                machine: machine.unwrap_or_default(),
-                tasks: None,
-            };
+            let mut sample = sample_machine(start).await;
             if let Some(previous) = &previous {
-                if self.0.lock().needs_tasks(previous, &sample) {
+                if self.0.detector.lock().needs_tasks(previous, &sample) {
                     sample.tasks = Some(runtime.counters().await);
                 }
-                self.0.lock().observe(previous, &sample);
+                self.0.detector.lock().observe(previous, &sample);
             }
             previous = Some(sample);
             sleep(SAMPLE_INTERVAL).await;
         }
     }
 
+    /// Judges the node now, because the monitor needs three samples to notice starvation. Concurrent calls share one
+    /// measurement.
+    pub async fn measure(&self, runtime: &dyn Runtime) {
+        let Some(&start) = self.0.start.get() else {
+            return;
+        };
+        let called_at = Instant::now();
+        let mut measured_at = self.0.measured_at.lock().await;
+        if *measured_at >= Some(called_at) {
+            return;
+        }
+        let old = sample_all(start, runtime).await;
+        sleep(MEASUREMENT_TIME).await;
+        let new = sample_all(start, runtime).await;
+        self.0.detector.lock().observe(&old, &new);
+        *measured_at = Some(Instant::now());
+    }
+
     /// Returns the resource that `task` lacks through no fault of its own. Call this when its health check has timed out.
     pub fn excuse(&self, task: TaskId) -> Option<Resource> {
-        self.0.lock().excuse(task)
+        self.0.detector.lock().excuse(task)
     }
 
     /// Returns the node's shortage, once it has lasted or has made a health check time out.
     pub fn shortage(&self) -> Option<Shortage> {
-        self.0.lock().shortage().cloned()
+        self.0.detector.lock().shortage().cloned()
     }
 }

@@ -109,6 +109,15 @@ impl HealthTracker {
         &self.check
     }
 
+    /// Returns whether `outcome` is a timeout that stops a serving task, unless it has an excuse.
+    pub fn needs_excuse(&self, outcome: &ProbeOutcome) -> bool {
+        self.is_excusable(outcome) && self.failures.saturating_add(1) >= self.check.retries
+    }
+
+    fn is_excusable(&self, outcome: &ProbeOutcome) -> bool {
+        outcome.verdict == Verdict::TimedOut && matches!(self.health, Health::Healthy | Health::Failing)
+    }
+
     /// Records the result of a check that ran from `begun` to `ended`, and returns the task's new health.
     ///
     /// `excuse` is called only if a serving task's check has timed out. It returns the resource of which the task is
@@ -120,8 +129,7 @@ impl HealthTracker {
         outcome: &ProbeOutcome,
         excuse: impl FnOnce() -> Option<Resource>,
     ) -> Health {
-        if outcome.verdict == Verdict::TimedOut
-            && matches!(self.health, Health::Healthy | Health::Failing)
+        if self.is_excusable(outcome)
             && let Some(resource) = excuse()
             && ended < *self.starved_since.get_or_insert(begun) + STARVATION_GRACE
         {

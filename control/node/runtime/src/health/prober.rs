@@ -97,6 +97,9 @@ async fn run(
             }
         };
         last_discarded = false;
+        if tracker.needs_excuse(&outcome) && starvation.excuse(task).is_none() {
+            starvation.measure(runtime).await;
+        }
         tracker.record(at, age(), &outcome, || starvation.excuse(task));
         log.push(
             HealthResult {

@@ -60,6 +60,8 @@ pub struct MachineCounters {
     pub memory_bytes: u64,
     /// Memory that is free or can be reclaimed without swapping.
     pub available_bytes: u64,
+    /// Number of allocations that have had to wait while they reclaimed memory themselves.
+    pub reclaim_stalls: u64,
     /// The machine's stalls. `None` without PSI.
     pub stalls: Option<Stalls>,
 }
@@ -75,12 +77,20 @@ impl MachineCounters {
             runnable: stats.procs_running?.saturating_sub(1),
             memory_bytes: memory.mem_total,
             available_bytes: memory.mem_available?,
+            reclaim_stalls: reclaim_stalls().unwrap_or(0),
             stalls: Stalls::read(
                 Path::new("/proc/pressure/cpu"),
                 Path::new("/proc/pressure/memory"),
             ),
         })
     }
+}
+
+/// Adds up the direct reclaims of all memory zones.
+fn reclaim_stalls() -> Option<u64> {
+    let counters = procfs::vmstat().ok()?;
+    let stalls = counters.iter().filter(|(name, _)| name.starts_with("allocstall"));
+    stalls.map(|(_, count)| u64::try_from(*count).ok()).sum()
 }
 
 #[cfg(test)]

@@ -161,13 +161,16 @@ impl<'a> Interval<'a> {
     fn is_saturated(self, resource: Resource) -> bool {
         let old = self.old.machine;
         let new = self.new.machine;
-        // Without PSI, the run queue shows that threads wait for a CPU. Nothing shows that they wait for memory.
+        // Without PSI, the run queue shows that threads wait for a CPU, and direct reclaim that they wait for memory.
         let (spare, has_queue) = match resource {
             Resource::Cpu => (
                 new.idle_time.saturating_sub(old.idle_time).as_micros(),
                 new.runnable > new.cpus,
             ),
-            Resource::Memory => (new.available_bytes.into(), false),
+            Resource::Memory => (
+                new.available_bytes.into(),
+                new.reclaim_stalls > old.reclaim_stalls,
+            ),
         };
         !reaches(spare, SPARE_PERCENT, self.capacity(resource))
             && self

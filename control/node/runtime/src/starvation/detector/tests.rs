@@ -75,6 +75,7 @@ impl Node {
                     runnable: if machine.cpu_stall > 500 { 8 } else { 2 },
                     memory_bytes: 1000,
                     available_bytes: 1000 - machine.memory,
+                    reclaim_stalls: self.last.machine.reclaim_stalls + machine.memory_stall,
                     stalls: (!self.lacks_psi).then_some(stalls),
                 },
                 tasks: None,
@@ -143,6 +144,18 @@ fn memory_hog_is_named_although_cpus_are_busy() {
         Some(&shortage(Resource::Memory, Some("hog")))
     );
     assert_eq!(node.excuses(), [Some(Resource::Memory), None]);
+}
+
+#[test]
+fn lack_of_memory_is_detected_without_psi() {
+    for (stall, excuse) in [(400, Some(Resource::Memory)), (0, None)] {
+        let mut node = Node {
+            lacks_psi: true,
+            ..Node::default()
+        };
+        node.run(5, memory(980, stall), memory(50, stall), memory(800, stall));
+        assert_eq!(node.excuses(), [excuse, None]);
+    }
 }
 
 #[test]
