@@ -162,7 +162,7 @@ test-vm-netns: root ## run the namespace tests on Debian 13's kernel; TESTS='nam
 # The program is optimised, because QEMU emulates function calls slowly.
 test_in_vm = tests=$$(cargo test $(WORKSPACE) --test $(1) --no-run --message-format json-render-diagnostics \
     --config profile.dev.package.mesh-tests.opt-level=2 | \
-    sed -n 's|.*"executable":"\([^"]*/deps/$(1)-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run $(2) "$$tests"
+    sed -n 's|.*"executable":"\([^"]*/out/$(1)-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run $(2) "$$tests"
 
 .PHONY: docs
 docs: SOURCE_URL ?= file://$(CURDIR)

@@ -40,8 +40,8 @@ fn build() -> Result<PathBuf, String> {
     let programs = variable("CARGO_MANIFEST_DIR")?.join("../ebpf/programs");
     let out = variable("OUT_DIR")?;
     // Build the eBPF object in `target/TRIPLE/ebpf`, so that all Cargo profiles and clippy share one build.
-    // `target/TRIPLE` is four levels above `OUT_DIR`, which is `target/TRIPLE/PROFILE/build/PACKAGE/out`.
-    let target_dir = out.ancestors().nth(4).unwrap_or(&out).join("ebpf");
+    // `target/TRIPLE` is five levels above `OUT_DIR`, which is `target/TRIPLE/PROFILE/build/PACKAGE/HASH/out`.
+    let target_dir = out.ancestors().nth(5).unwrap_or(&out).join("ebpf");
     let object = out.join("mesh.o");
     std::fs::copy(ebpf::compile(&programs, &target_dir)?, &object)
         .map_err(|error| format!("cannot write {}: {error}", object.display()))?;

@@ -124,12 +124,13 @@ pub fn bin() -> PathBuf {
     std::env::var_os("MESH_BIN").map_or_else(build_dir, PathBuf::from)
 }
 
-/// Returns the output directory of the build that contains this test.
+/// Returns the output directory of the build that contains this test. The test program is
+/// `build/PACKAGE/HASH/out/NAME` in that directory.
 pub fn build_dir() -> PathBuf {
     std::env::current_exe()
         .unwrap()
         .ancestors()
-        .nth(2)
+        .nth(5)
         .unwrap()
         .to_owned()
 }
