@@ -33,9 +33,10 @@ pub enum Disagreement {
     Metric,
 }
 
-/// The statements of all commands about one service that is not a job.
+/// The statements of all commands about one service.
 #[derive(Debug, Clone)]
 struct Surfaces {
+    is_job: bool,
     is_published: bool,
     /// Whether the rollout counts as a success, or becomes one if nothing changes.
     is_deployed: bool,
@@ -70,6 +71,7 @@ impl Surfaces {
             .map(|task| task.slot_name())
             .collect();
         Self {
+            is_job: service.spec.mode.is_job(),
             is_published: is_published(service),
             // This observer ignores the failures of earlier updates, and so it is the first to report a success.
             is_deployed: Observer::new(u64::MAX)
@@ -96,13 +98,13 @@ impl Surfaces {
         let counted = format!("{running} of {desired} replicas");
         if self.is_deployed && self.severity == Some(Severity::Critical) {
             Err(Disagreement::CriticalSuccess)
-        } else if self.is_deployed && self.is_published && running < desired {
+        } else if self.is_deployed && self.is_published && !self.is_job && running < desired {
             Err(Disagreement::IncompleteSuccess)
         } else if self.serving_slots != running {
             Err(Disagreement::Tasks)
         } else if self.health.as_ref().is_some_and(|it| !it.starts_with(&counted)) {
             Err(Disagreement::Problem)
-        } else if self.missing_metric != desired.saturating_sub(running + completed) {
+        } else if !self.is_job && self.missing_metric != desired.saturating_sub(running + completed) {
             Err(Disagreement::Metric)
         } else {
             Ok(())
@@ -132,7 +134,7 @@ pub fn time_of_check(store: &Store) -> Timestamp {
 /// Checks that all commands agree on each service in `store` at the time `now`.
 pub fn check(store: &Store, now: Timestamp) -> Result<(), Violation> {
     let problems = problems(store, now);
-    for service in store.services().filter(|it| !it.spec.mode.is_job()) {
+    for service in store.services() {
         Surfaces::of(store, service, &problems, now)
             .agree()
             .map_err(|disagreement| Violation::Surfaces {
@@ -218,6 +220,27 @@ fn commands_agree_however_tasks_end() {
                     .update_service(id, |spec| image.clone_into(&mut spec.task.container.image))
                     .expect("the update should be valid");
                 run_checked(&mut cluster, &case);
+            }
+        }
+    }
+}
+
+#[test]
+fn commands_agree_however_jobs_end() {
+    let replicated = ServiceMode::ReplicatedJob {
+        max_concurrent: 2,
+        total_completions: 3,
+    };
+    for state in [TaskState::Complete, TaskState::Failed] {
+        for mode in [replicated, ServiceMode::GlobalJob] {
+            for condition in [RestartCondition::None, RestartCondition::OnFailure] {
+                let mut cluster = cluster_with_ending_image(state);
+                let mut spec = service_spec("job", 0);
+                spec.mode = mode;
+                spec.task.restart.condition = condition;
+                ENDING_IMAGE.clone_into(&mut spec.task.container.image);
+                cluster.create_service(spec).expect("the spec should be valid");
+                run_checked(&mut cluster, &format!("{state} {mode:?} {condition:?}"));
             }
         }
     }
