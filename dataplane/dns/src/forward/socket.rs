@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hickory_proto::op::{Header, ResponseCode};
+use hickory_proto::op::{Header, Message, ResponseCode};
 use hickory_proto::serialize::binary::BinDecodable as _;
 use hickory_resolver::net::runtime::{
     DnsUdpSocket, RuntimeProvider, TokioHandle, TokioRuntimeProvider, TokioTime,
@@ -67,20 +67,24 @@ impl DnsUdpSocket for ConnectedSocket {
 
     /// Receives a datagram. Unlike Tokio's `poll_recv_from`, this also wakes up for a socket error.
     ///
-    /// Servers without EDNS may send a FORMERR response that has no question section (RFC 6891 section 7). hickory
-    /// would discard that response as spoofed, so this method reports it as an `Unsupported` error.
+    /// hickory would discard two kinds of response as spoofed, so this method reports them as errors:
+    ///
+    /// - `Unsupported`: a FORMERR response without a question section, from a server without EDNS (RFC 6891 section 7).
+    /// - `InvalidData`: a response that the server or `buffer` has cut off within a record.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (length, server) = self.socket.recv_from(buffer).await?;
-        let rejects_edns = Header::from_bytes(&buffer[..length]).is_ok_and(|header| {
-            header.id == self.query_id.load(Ordering::Relaxed)
-                && header.counts.queries == 0
-                && header.response_code == ResponseCode::FormErr
-        });
-        if rejects_edns {
-            Err(io::ErrorKind::Unsupported.into())
-        } else {
-            Ok((length, server))
+        let datagram = &buffer[..length];
+        if let Ok(header) = Header::from_bytes(datagram)
+            && header.id == self.query_id.load(Ordering::Relaxed)
+        {
+            if header.counts.queries == 0 && header.response_code == ResponseCode::FormErr {
+                return Err(io::ErrorKind::Unsupported.into());
+            }
+            if (header.truncation || length == buffer.len()) && Message::from_vec(datagram).is_err() {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
         }
+        Ok((length, server))
     }
 
     fn poll_recv_from(

@@ -55,12 +55,7 @@ pub async fn query(server: SocketAddr, query: &UpstreamQuery) -> Result<Message,
     if rejects_edns(&response) {
         response = exchange(server, ConnectionConfig::udp(), query.request(false)).await;
     }
-    // Retry over TCP if the UDP response is truncated or cannot be decoded. Decoding fails when a response exceeds the
-    // advertised UDP size, because hickory's receive buffer cuts it off.
-    if response.as_ref().map_or_else(
-        |error| matches!(error, NetError::Proto(_)),
-        |udp| udp.metadata.truncation,
-    ) {
+    if is_truncated(&response) {
         match exchange(server, ConnectionConfig::tcp(), query.request(true)).await {
             Ok(complete) if complete.queries == [query.query.clone()] => return Ok(complete),
             Ok(_) => tracing::debug!(%server, "upstream TCP response does not match the query"),
@@ -68,6 +63,15 @@ pub async fn query(server: SocketAddr, query: &UpstreamQuery) -> Result<Message,
         }
     }
     response
+}
+
+/// Returns whether a UDP response is incomplete. That includes one that exceeds the advertised size, because hickory's
+/// receive buffer cuts it off.
+fn is_truncated(response: &Result<Message, NetError>) -> bool {
+    match response {
+        Ok(message) => message.metadata.truncation,
+        Err(error) => matches!(error, NetError::Io(error) if error.kind() == io::ErrorKind::InvalidData),
+    }
 }
 
 fn rejects_edns(response: &Result<Message, NetError>) -> bool {
