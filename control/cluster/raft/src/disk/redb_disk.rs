@@ -29,7 +29,7 @@ const CACHE_BYTES: usize = 8 << 20;
 /// milliseconds.
 const REENCRYPT_BYTES: usize = 1 << 20;
 
-/// Offset of the flags byte in redb's file header (redb 4, `docs/design.md`).
+/// Offset of the flags byte in redb's file header (its `docs/design.md`).
 const FLAGS: u64 = 9;
 /// redb flag: the last commit was a two-phase commit, so redb trusts its list of free pages.
 const TWO_PHASE: u8 = 4;
@@ -61,7 +61,7 @@ pub struct RedbDisk {
     /// Guard for the disk space that is reserved for the state file. `None` if no space is reserved, as for in-memory
     /// state or after `open_rolled_back`.
     ///
-    /// Closing the database releases the space, so the guard reserves it again when dropped. The field is declared last
+    /// Closing the database can release the space, so the guard reserves it again when dropped. The field is declared last
     /// so that it is dropped after the database.
     reserve: Option<Reserve>,
 }

@@ -24,8 +24,8 @@ const BLOCK: u64 = 512;
 
 /// Disk blocks preallocated past the end of the state file (`fallocate(2)` with `FALLOC_FL_KEEP_SIZE`).
 ///
-/// These blocks are released when the database is closed, because redb then truncates the state file. A placeholder
-/// file holds the space until the state file is opened again.
+/// redb may truncate the state file when the database is closed, which releases these blocks. A placeholder file then
+/// holds the space until the state file is opened again.
 #[derive(Debug)]
 pub(super) struct Reserve {
     file: File,
@@ -45,7 +45,8 @@ impl Reserve {
     pub fn new(path: &Path) -> Option<Self> {
         let file = File::options().write(true).open(path).ok()?;
         let placeholder = path.with_extension("reserve");
-        let reserved = fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK);
+        let reserved =
+            fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK) + bytes_past_end(&file);
         let _ = fs::remove_file(&placeholder);
         let mut reserve = Self {
             file,
@@ -101,6 +102,7 @@ impl Reserve {
 
 impl Drop for Reserve {
     fn drop(&mut self) {
+        let released = self.reserved.saturating_sub(bytes_past_end(&self.file));
         let placeholder = File::options()
             .write(true)
             .create(true)
@@ -109,12 +111,18 @@ impl Drop for Reserve {
             .open(&self.placeholder);
         if placeholder
             .ok()
-            .and_then(|file| allocate(&file, 0, self.reserved))
+            .and_then(|file| allocate(&file, 0, released))
             .is_none()
         {
             let _ = fs::remove_file(&self.placeholder);
         }
     }
+}
+
+/// Returns the disk space that `file` holds beyond its size.
+fn bytes_past_end(file: &File) -> u64 {
+    file.metadata()
+        .map_or(0, |file| (file.blocks() * BLOCK).saturating_sub(file.size()))
 }
 
 /// Preallocates `size + length` bytes of disk space for `file`, without changing its size. If that fails, retries with
