@@ -50,16 +50,32 @@ fn resize_values<K: Pod, const FROM: usize, const TO: usize>(node: &Node, name: 
     }
 }
 
-/// Loads the programs with the node's pinned maps.
-fn load_object(node: &Node) -> Ebpf {
+/// Loads the programs in `object` with the node's pinned maps.
+fn load_object(node: &Node, object: &[u8]) -> Ebpf {
     let mut loader = EbpfLoader::new();
     for name in map::ALL
         .into_iter()
         .filter(|name| !map::NOT_PINNED.contains(name))
     {
-        loader.map_pin_path(name, node.run_dir.join("bpf/maps").join(name));
+        let path = node.run_dir.join("bpf/maps").join(name);
+        loader.map_max_entries(name, MapInfo::from_pin(&path).unwrap().max_entries());
+        loader.map_pin_path(name, path);
     }
-    loader.load(OBJECT).unwrap()
+    loader.load(object).unwrap()
+}
+
+/// Changes the type of the map `name` in the ELF file `object`, and clears the map's flags.
+fn set_map_type(object: &mut [u8], name: &str, kind: MapType) {
+    let parsed = aya_obj::Object::parse(OBJECT).unwrap();
+    let map = &parsed.maps[name];
+    let definition = |kind, flags| {
+        let fields = [kind, map.key_size(), map.value_size(), map.max_entries(), flags];
+        fields.map(u32::to_ne_bytes).concat()
+    };
+    let old = definition(map.map_type(), map.map_flags());
+    // Two maps can have the same definition. Each call then changes one of them.
+    let at = object.windows(old.len()).position(|it| it == old).unwrap();
+    object[at..at + old.len()].copy_from_slice(&definition(kind as u32, 0));
 }
 
 fn loaded<'a>(object: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
@@ -124,7 +140,7 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     let old_flows = flows_id(node);
     // Simulate a program that only the previous release has. meshd must detach it.
     let pin = node.run_dir.join("bpf/links/retired-lo");
-    let mut object = load_object(node);
+    let mut object = load_object(node, OBJECT);
     let retired = loaded(&mut object, program::LOOPBACK_INGRESS);
     tcx::attach_pinned(
         retired,
@@ -190,9 +206,34 @@ async fn flows_survive_when_map_values_grow_or_shrink() {
     assert!(report.is_empty(), "{report:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn map_with_another_capacity_is_kept() {
+    let mut world = World::with_service(1, 1).await;
+    let node = &mut world.nodes[0];
+    node.dataplane = None;
+    let path = node.run_dir.join("bpf/maps").join(map::AFFINITIES);
+    let old = MapInfo::from_pin(&path).unwrap();
+    let layout = aya_obj::Map::new_from_params(
+        MapType::LruHash as u32,
+        old.key_size(),
+        old.value_size(),
+        old.max_entries() / 2,
+        old.map_flags(),
+    );
+    std::fs::remove_file(&path).unwrap();
+    let smaller = MapData::create(layout, map::AFFINITIES, None).unwrap();
+    smaller.pin(&path).unwrap();
+    node.open().await;
+    assert_eq!(
+        MapInfo::from_pin(&path).unwrap().id(),
+        smaller.info().unwrap().id()
+    );
+}
+
 /// Simulates another release on a node whose meshd is stopped, by attaching programs whose conntrack maps have a
 /// different map type. Unlike a different value size, a different type needs no second build of the programs.
 fn run_other_release(node: &Node) {
+    let mut elf = OBJECT.to_vec();
     for name in map::FLOW_MAPS {
         let kind = if name == map::FLOWS {
             MapType::LruHash
@@ -200,8 +241,9 @@ fn run_other_release(node: &Node) {
             MapType::Hash
         };
         replace_map(node, name, kind, size_of::<Flow>());
+        set_map_type(&mut elf, name, kind);
     }
-    let mut object = load_object(node);
+    let mut object = load_object(node, &elf);
     for pin in std::fs::read_dir(node.run_dir.join("bpf/links"))
         .unwrap()
         .map(Result::unwrap)

@@ -98,7 +98,11 @@ impl Programs {
         for name in outdated {
             loader.map_pin_path(name, pins.replacement(name));
         }
-        Self::load_with(loader, pins, netns, capacity, |name| pins.entries(name))
+        // Another release may have chosen another capacity, and aya reuses a pinned map only if that matches too.
+        Self::load_with(loader, pins, netns, capacity, |name| {
+            let keeps_capacity = !outdated.contains(&name) || map::FLOW_MAPS.contains(&name);
+            pins.entries(name).filter(|_| keeps_capacity)
+        })
     }
 
     /// Loads the programs like [`Self::load`], but with new maps that are not pinned.
@@ -136,6 +140,11 @@ impl Programs {
         });
         let (shares, slots) = allowance::shares(opening, requests);
         loader.map_max_entries(map::EXCESS_ENTRIES, slots);
+        for name in Pins::pinned_maps() {
+            if let Some(entries) = existing_capacity(name) {
+                loader.map_max_entries(name, entries);
+            }
+        }
         let mut object = loader
             .load(OBJECT)
             .map_err(|source| LoadError::Object { source })?;
