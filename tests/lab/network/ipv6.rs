@@ -141,7 +141,9 @@ fn tools_show_ipv6_addresses_and_server_on_ipv4_is_translated() {
         capture.output_containing(&format!("in  udp [{CLIENT}]"))
     });
     wait_for_output(&lab, "vip ls", &["2001:db8::11"]);
-    lab.must(&format!("explain {CLIENT} [2001:db8::11]:8080"));
+    lab.wait("n1 to report its IPv6 address to the leader", || {
+        (lab.ctl(&["explain", CLIENT, "[2001:db8::11]:8080"]).code == 0).then_some(())
+    });
     wait_for_output(
         &lab,
         &format!("explain {CLIENT} old:8081"),
