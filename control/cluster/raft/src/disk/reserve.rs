@@ -25,7 +25,7 @@ const BLOCK: u64 = 512;
 /// Disk blocks preallocated past the end of the state file (`fallocate(2)` with `FALLOC_FL_KEEP_SIZE`).
 ///
 /// redb may truncate the state file when the database is closed, which releases these blocks. A placeholder file then
-/// holds the space until the state file is opened again.
+/// holds the space until the state file is opened again. Otherwise, the state file keeps them.
 #[derive(Debug)]
 pub(super) struct Reserve {
     file: File,
@@ -45,8 +45,8 @@ impl Reserve {
     pub fn new(path: &Path) -> Option<Self> {
         let file = File::options().write(true).open(path).ok()?;
         let placeholder = path.with_extension("reserve");
-        let reserved =
-            fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK) + bytes_past_end(&file);
+        let held = fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK);
+        let reserved = held.max(bytes_past_end(&file));
         let _ = fs::remove_file(&placeholder);
         let mut reserve = Self {
             file,
@@ -102,7 +102,6 @@ impl Reserve {
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        let released = self.reserved.saturating_sub(bytes_past_end(&self.file));
         let placeholder = File::options()
             .write(true)
             .create(true)
@@ -111,7 +110,7 @@ impl Drop for Reserve {
             .open(&self.placeholder);
         if placeholder
             .ok()
-            .and_then(|file| allocate(&file, 0, released))
+            .and_then(|file| allocate(&file, 0, self.reserved))
             .is_none()
         {
             let _ = fs::remove_file(&self.placeholder);
