@@ -55,6 +55,8 @@ pub async fn compress(request: &Parts, response: Response) -> Response {
     });
     let layer = Compression::new(source).compress_when(SizeAbove::new(COMPRESSED_MIN));
     let Ok(mut response) = layer.oneshot(Request::from_parts(request.clone(), ())).await;
+    // The layer responds with 406 if the client refuses every encoding, although the task has executed the request.
+    *response.status_mut() = StatusCode::OK;
     if !response.headers().contains_key(CONTENT_ENCODING) {
         return response.map(boxed);
     }

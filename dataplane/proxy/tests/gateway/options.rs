@@ -219,6 +219,17 @@ async fn compression_does_not_delay_streams() {
 }
 
 #[tokio::test]
+async fn compression_keeps_status_if_client_refuses_every_encoding() {
+    let (world, _task) = World::with_task(Options {
+        compress: true,
+        ..Options::default()
+    })
+    .await;
+    let response = world.get("/echo", "Accept-Encoding: br, identity;q=0\r\n").await;
+    assert_has(&response, &["200 OK", "text/plain"]);
+}
+
+#[tokio::test]
 async fn https_task_gets_server_name() {
     let (mut world, (inner, _task)) = (World::new().await, World::with_task(Options::default()).await);
     world.route(
