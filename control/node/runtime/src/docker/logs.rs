@@ -3,9 +3,11 @@
 //! Before a container is removed, the node saves the container's most recent log records.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use bollard::container::LogOutput;
+use bollard::errors::Error as BollardError;
 use bollard::query_parameters::LogsOptions;
 use futures_util::StreamExt;
 use mesh_model::time::Timestamp;
@@ -137,7 +139,7 @@ impl Reader {
             while let Some(piece) = output.next().await {
                 // The engine's `since` parameter has a resolution of one second, so the response can include older
                 // records. Skip those records.
-                let record = record(piece.and_then(reject_error_frame)?);
+                let record = record(piece.map_err(explain_error_frame)?);
                 is_old = if record.time == Timestamp::ZERO {
                     is_old
                 } else {
@@ -187,19 +189,18 @@ fn with_monotonic_time(last: Option<Timestamp>, record: LogRecord) -> LogRecord 
     }
 }
 
-/// Fails if `output` is an error that the engine sent after the response headers. Such a frame has the stream number
-/// 3, and bollard mistakes it for terminal output, including its 8-byte header.
-fn reject_error_frame(output: LogOutput) -> Result<LogOutput, bollard::errors::Error> {
-    if let LogOutput::Console { message } = &output
-        && let [3, 0, 0, 0, _, _, _, _, text @ ..] = &message[..]
-    {
-        let message = String::from_utf8_lossy(text).trim_end().to_owned();
-        return Err(bollard::errors::Error::DockerResponseServerError {
-            status_code: 500,
-            message,
-        });
+/// Converts bollard's failure to decode a frame into an error of the engine. The engine sends an error that occurs after
+/// the response headers as a frame with the stream number 3, which bollard rejects without reading its text.
+fn explain_error_frame(error: BollardError) -> BollardError {
+    match error {
+        BollardError::IOError { err } if err.kind() == ErrorKind::InvalidData => {
+            BollardError::DockerResponseServerError {
+                status_code: 500,
+                message: "cannot read the container's log; dockerd's own log has the cause".to_owned(),
+            }
+        }
+        other => other,
     }
-    Ok(output)
 }
 
 /// Parses a log line that starts with a timestamp. Output without a timestamp continues the previous line, and its
@@ -261,19 +262,36 @@ pub async fn keep(engine: &Engine, container: &str, dir: PathBuf) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use bollard::{API_DEFAULT_VERSION, Docker};
     use bytes::Bytes;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
-    #[test]
-    fn error_frame_of_engine_is_not_task_output() {
-        let message = Bytes::from_static(b"\x03\0\0\0\0\0\0\x14Error grabbing logs\n");
-        let error = reject_error_frame(LogOutput::Console {
-            message: message.clone(),
-        })
-        .unwrap_err();
-        assert!(error.to_string().ends_with(": Error grabbing logs"), "{error}");
-        assert!(reject_error_frame(LogOutput::StdOut { message }).is_ok());
+    #[tokio::test]
+    async fn error_frame_of_engine_is_not_task_output() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let respond = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
+            let response = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.multiplexed-stream\r\n\
+                            Content-Length: 28\r\n\r\n\x03\0\0\0\0\0\0\x14Error grabbing logs\n";
+            stream.write_all(response.as_bytes()).await.unwrap();
+            stream
+        };
+        let docker = Docker::connect_with_unix(socket.to_str().unwrap(), 10, API_DEFAULT_VERSION).unwrap();
+        let mut output = docker.logs("a", None::<LogsOptions>);
+        let (piece, _stream) = tokio::join!(output.next(), respond);
+        let error = explain_error_frame(piece.unwrap().unwrap_err());
+        assert!(
+            matches!(
+                error,
+                BollardError::DockerResponseServerError { status_code: 500, .. }
+            ),
+            "{error}"
+        );
     }
 
     #[test]
