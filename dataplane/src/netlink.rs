@@ -18,9 +18,10 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use mesh_process::essential;
 use nix::errno::Errno;
+use rtnetlink::proto::NetlinkProtoError;
 
 use crate::netns::{Netns, NetnsError};
 
@@ -105,25 +106,46 @@ impl NetlinkError {
 }
 
 /// Returns the objects that `request` lists. `what` names them in an error.
-///
-/// A change interrupts a dump, which may then omit other objects, and a socket runs only one dump at a time. The request
-/// is repeated in both cases.
 async fn dump<T, S>(what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
 where
     S: Stream<Item = Result<T, rtnetlink::Error>>,
 {
-    let is_transient = |error: &rtnetlink::Error| match error {
-        rtnetlink::Error::IncompleteDump => true,
-        rtnetlink::Error::NetlinkError(message) => message.to_io().kind() == io::ErrorKind::ResourceBusy,
-        _ => false,
-    };
+    dump_first(usize::MAX, what, request).await
+}
+
+/// Returns at most `limit` of the objects that `request` lists. Skips an object that cannot be decoded, such as another
+/// program's interface with an alias that is not UTF-8.
+///
+/// A change interrupts a dump, which may then omit other objects, and a socket runs only one dump at a time. The request
+/// is repeated in both cases.
+async fn dump_first<T, S>(limit: usize, what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
     let mut retries = 0;
     loop {
-        match request().try_collect().await {
+        let objects =
+            request().filter(|object| std::future::ready(!object.as_ref().is_err_and(is_malformed)));
+        match objects.take(limit).try_collect().await {
             Err(error) if retries < DUMP_RETRIES && is_transient(&error) => retries += 1,
             result => return result.map_err(|error| NetlinkError::new(format!("list {what}"), error)),
         }
         tokio::time::sleep(DUMP_RETRY_DELAY).await;
+    }
+}
+
+fn is_malformed(error: &rtnetlink::Error) -> bool {
+    matches!(
+        error,
+        rtnetlink::Error::NetlinkProtoError(NetlinkProtoError::MalformedMessage { .. })
+    )
+}
+
+fn is_transient(error: &rtnetlink::Error) -> bool {
+    match error {
+        rtnetlink::Error::IncompleteDump => true,
+        rtnetlink::Error::NetlinkError(message) => message.to_io().kind() == io::ErrorKind::ResourceBusy,
+        _ => false,
     }
 }
 

@@ -1,6 +1,9 @@
 //! Tests the netlink and network namespace wrappers that the dataplane, the lab and these tests use.
 
+use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::Command;
 
 use ipnet::IpNet;
 use mesh_dataplane::netlink::{LinkKind, Mac, NetEvent, NetEvents, Netlink, Route, Veth, VethEnd, Vxlan};
@@ -82,6 +85,44 @@ async fn veth_pair_connects_two_namespaces() {
     assert!(left_link.delete_link("host0").await.unwrap());
     assert!(!left_link.delete_link("host0").await.unwrap());
     assert!(right_link.find_link("eth0").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn link_that_cannot_be_decoded_does_not_hide_others() {
+    let netns = Netns::anonymous().unwrap();
+    let netlink = Netlink::open(&netns).unwrap();
+    for name in ["foreign", "br0"] {
+        netlink.add_bridge(name).await.unwrap();
+    }
+    let mut ip = Command::new("ip");
+    ip.args(["link", "set", "foreign", "alias"])
+        .arg(OsStr::from_bytes(b"\xff"));
+    assert!(netns.run(|| ip.status()).unwrap().unwrap().success());
+    assert!(
+        netlink
+            .links()
+            .await
+            .unwrap()
+            .iter()
+            .any(|link| link.name == "br0")
+    );
+}
+
+#[tokio::test]
+async fn concurrent_dumps_succeed_while_links_change() {
+    let netns = Netns::anonymous().unwrap();
+    let netlink = Netlink::open(&netns).unwrap();
+    let change = async {
+        for number in 0..60 {
+            netlink.add_bridge(&format!("br{number}")).await.unwrap();
+        }
+    };
+    let list = || async {
+        for _ in 0..20 {
+            assert_eq!(netlink.links().await.unwrap()[0].name, "lo");
+        }
+    };
+    tokio::join!(change, list(), list());
 }
 
 #[tokio::test]

@@ -230,6 +230,17 @@ async fn map_with_another_capacity_is_kept() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn map_with_other_flags_is_replaced() {
+    let mut world = World::with_service(1, 1).await;
+    let node = &mut world.nodes[0];
+    node.dataplane = None;
+    replace_map(node, map::FLOWS, MapType::Hash, size_of::<Flow>());
+    let preallocated = flows_id(node);
+    node.open().await;
+    assert_ne!(flows_id(node), preallocated);
+}
+
 /// Simulates another release on a node whose meshd is stopped, by attaching programs whose conntrack maps have a
 /// different map type. Unlike a different value size, a different type needs no second build of the programs.
 fn run_other_release(node: &Node) {

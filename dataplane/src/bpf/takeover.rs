@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use aya::EbpfError;
 use aya::maps::{Array, MapData, MapError};
 use aya::programs::links::FdLink;
 use mesh_abi::conntrack::SECOND;
@@ -16,7 +17,7 @@ use mesh_abi::map;
 
 use super::maps::Maps;
 use super::pins::{BpfMapError, FlowCapacity, Pins};
-use super::programs::Programs;
+use super::programs::{LoadError, Programs};
 use super::sys::copy_entries;
 use super::verified::VerifiedPrograms;
 use crate::clock::monotonic_now;
@@ -45,10 +46,10 @@ pub fn take_over(
     verified: Option<VerifiedPrograms>,
 ) -> Result<(Programs, Maps, BTreeSet<Attachment>), DataplaneError> {
     pins.remove_replacements()?;
-    let outdated = pins.outdated_maps();
+    let mut outdated = pins.outdated_maps();
     let mut programs = match verified.filter(|_| !pins.has_maps()) {
         Some(VerifiedPrograms { programs, .. }) => programs.pin_maps().map(|()| programs)?,
-        None => Programs::load(pins, netns, capacity, &outdated)?,
+        None => load(pins, netns, capacity, &mut outdated)?,
     };
     let pinned = pins.attachments()?;
     let (conntrack, others): (Vec<&str>, Vec<&str>) =
@@ -70,6 +71,28 @@ pub fn take_over(
     }
     let maps = Maps::open(pins, programs.take_map(map::FOREIGN_PORTS)?)?;
     Ok((programs, maps, attached))
+}
+
+/// Loads the programs. Adds each map to `outdated` that aya cannot reuse, for example because of its flags.
+fn load(
+    pins: &Pins,
+    netns: &Netns,
+    capacity: FlowCapacity,
+    outdated: &mut Vec<&'static str>,
+) -> Result<Programs, LoadError> {
+    loop {
+        let result = Programs::load(pins, netns, capacity, outdated);
+        let Err(LoadError::Object {
+            source: EbpfError::MapError(MapError::IncompatiblePinnedMap { name, .. }),
+        }) = &result
+        else {
+            return result;
+        };
+        match Pins::pinned_maps().find(|it| it == name && !outdated.contains(it)) {
+            Some(name) => outdated.push(name),
+            None => return result,
+        }
+    }
 }
 
 /// Copies the entries of the pinned map `name` to its replacement, if the two layouts allow that.

@@ -3,14 +3,13 @@
 //! Other nodes accept such datagrams as this node's tunnel traffic. The `uplink_egress` program drops them, so the rule
 //! is needed only where they can avoid that program. Any rule slows down all route lookups until the next reboot.
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::route::{
     RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopAttribute, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange, RuleUidRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
 
-use super::{Netlink, NetlinkError};
+use super::{Netlink, NetlinkError, dump_first};
 use crate::interface_names;
 
 /// Priority of the routing rule that lets only root send to the overlay's UDP port. The kernel evaluates this rule
@@ -61,20 +60,16 @@ impl Netlink {
         for name in uplinks {
             indexes.extend(self.find_link(name).await.ok()?.map(|link| link.index));
         }
-        let routes = self
-            .handle
-            .route()
-            .dump()
-            .match_family(AddressFamily::Inet)
-            .execute();
-        let mut routes = std::pin::pin!(routes);
-        let mut count = 0;
-        let mut found = self.has_ipsec_policies();
-        while let Some(route) = routes.try_next().await.ok()? {
-            count += 1;
-            found |= count > MAX_ROUTES || avoids_uplinks(&route, &indexes);
-        }
-        Some(found)
+        let request = || {
+            self.handle
+                .route()
+                .dump()
+                .match_family(AddressFamily::Inet)
+                .execute()
+        };
+        let routes = dump_first(MAX_ROUTES + 1, "routes", request).await.ok()?;
+        let is_avoided = routes.iter().any(|route| avoids_uplinks(route, &indexes));
+        Some(is_avoided || routes.len() > MAX_ROUTES || self.has_ipsec_policies())
     }
 }
 
