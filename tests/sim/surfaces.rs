@@ -10,6 +10,7 @@ use mesh_core::status::condition::is_published;
 use mesh_core::status::rollout::Observer;
 use mesh_core::store::Store;
 use mesh_core::testing::{Behaviour, VirtualCluster, service_spec};
+use mesh_model::id::ServiceId;
 use mesh_model::object::{Service, TaskState};
 use mesh_model::spec::{FailureAction, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder};
 use mesh_model::time::Timestamp;
@@ -246,6 +247,11 @@ fn commands_agree_however_jobs_end() {
     }
 }
 
+fn has_succeeded(cluster: &VirtualCluster, service: ServiceId) -> bool {
+    let service = cluster.store.service(service).expect("the service should exist");
+    Surfaces::of(&cluster.store, service, &[], cluster.now).is_deployed
+}
+
 #[test]
 fn commands_agree_while_routes_lack_their_authentication() {
     let mut cluster = VirtualCluster::new(2, 1);
@@ -260,6 +266,7 @@ fn commands_agree_while_routes_lack_their_authentication() {
         .create_service(service_spec("auth", 1))
         .expect("the spec should be valid");
     run_checked(&mut cluster, "no route");
+    assert_eq!([web, auth].map(|id| has_succeeded(&cluster, id)), [false, true]);
     for (replicas, is_deployed) in [(0, false), (1, true)] {
         let update = cluster.update_service(auth, |spec| {
             spec.labels
@@ -268,11 +275,10 @@ fn commands_agree_while_routes_lack_their_authentication() {
         });
         update.expect("the update should be valid");
         run_checked(&mut cluster, &format!("{replicas} replicas"));
-        for id in [web, auth] {
-            let service = cluster.store.service(id).expect("the service should exist");
-            let surfaces = Surfaces::of(&cluster.store, service, &[], cluster.now);
-            assert_eq!(surfaces.is_deployed, is_deployed);
-        }
+        assert_eq!(
+            [web, auth].map(|id| has_succeeded(&cluster, id)),
+            [is_deployed; 2]
+        );
     }
 }
 

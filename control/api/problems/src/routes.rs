@@ -33,7 +33,7 @@ pub fn find(store: &Store) -> Vec<Finding> {
         let Some(fault) = RouteFault::of(store, route) else {
             continue;
         };
-        let of_service = shared_cause(fault);
+        let of_service = shared_cause(fault).filter(|_| fault.is_of_authenticator(store));
         let own = Finding::cause(problem(fault.to_string()).of(SubjectKind::Route.named(route)));
         found.push(own.caused_by(of_service.iter().map(|it| it.subject.clone())));
         shared.extend(of_service.map(|it| (it.subject.clone(), it)));

@@ -21,7 +21,7 @@ use mesh_route::Route;
 
 use super::condition::is_published;
 use super::obstacle::Obstacle;
-use super::route_fault::RouteFault;
+use super::route_fault::{RouteFault, is_stopped};
 use crate::features::gateway::GatewayFault;
 use crate::leader::orchestrate::slot::Slot;
 use crate::leader::orchestrate::succession::start_grace;
@@ -247,6 +247,7 @@ impl Observer {
 /// Returns the reason why requests fail although all tasks of `service` serve.
 fn route_failure<'a>(store: &'a Store, service: &'a Service) -> Option<Failure<'a>> {
     if service.spec.uses_gateway()
+        && !is_stopped(service)
         && let Some(fault) = GatewayFault::of(store)
     {
         return Some(Failure::Gateway(fault));

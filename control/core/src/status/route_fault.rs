@@ -22,20 +22,42 @@ impl<'a> RouteFault<'a> {
             return Some(Self::Disabled(reason));
         }
         let name = &route.options.forward_auth.as_ref()?.service;
-        let is_stopped = store.service_by_name(name)?.spec.mode == ServiceMode::Replicated { replicas: 0 };
-        is_stopped.then_some(Self::StoppedAuthenticator(name))
+        is_stopped(store.service_by_name(name)?).then_some(Self::StoppedAuthenticator(name))
     }
 
-    /// Returns a route that `service` has or has broken as its authentication service, and the route's fault.
+    /// Returns whether the route's authentication service has caused the fault. A route that names a port which the
+    /// service did not have before its last change is itself to blame.
+    pub fn is_of_authenticator(self, store: &Store) -> bool {
+        match self {
+            Self::Disabled(Disabled::Option(_) | Disabled::NoSecret(_)) => false,
+            Self::Disabled(Disabled::NoAuthenticator(_)) | Self::StoppedAuthenticator(_) => true,
+            Self::Disabled(Disabled::UnroutedAuthenticator { service, port }) => {
+                let previous = store
+                    .service_by_name(service)
+                    .and_then(|it| it.previous_spec.as_ref());
+                previous.is_some_and(|spec| spec.routing().ports().any(|it| it == port))
+            }
+        }
+    }
+
+    /// Returns a route that `service` is meant to serve or has broken as its authentication service, and its fault.
     pub(super) fn of_service(store: &'a Store, service: &'a Service) -> Option<(&'a Route, Self)> {
         let with_fault = |route| Some((route, Self::of(store, route)?));
-        let own = service.spec.routing().routes.iter().filter_map(with_fault);
+        let routes = if is_stopped(service) {
+            &[][..]
+        } else {
+            &service.spec.routing().routes[..]
+        };
+        let own = routes.iter().filter_map(with_fault);
         let broken = store
             .routes_authenticated_by(service.spec.name.as_str())
             .filter_map(with_fault)
-            .filter(|(_, fault)| {
-                !matches!(fault, Self::Disabled(Disabled::Option(_) | Disabled::NoSecret(_)))
-            });
+            .filter(|(_, fault)| fault.is_of_authenticator(store));
         own.chain(broken).next()
     }
+}
+
+/// Returns whether `service` is scaled to 0.
+pub(super) fn is_stopped(service: &Service) -> bool {
+    service.spec.mode == ServiceMode::Replicated { replicas: 0 }
 }

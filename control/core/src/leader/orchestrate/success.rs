@@ -7,7 +7,7 @@ use mesh_model::time::Timestamp;
 
 use crate::leader::draft::Draft;
 use crate::leader::orchestrate::update_status::config;
-use crate::status::rollout::{Observer, State};
+use crate::status::rollout::{Failure, Observer, State};
 use crate::store::{Change, Delta, Store};
 
 /// The stacks whose current revision may have succeeded.
@@ -16,6 +16,8 @@ pub(crate) struct SuccessRecorder {
     changed: BTreeSet<String>,
     /// The end of each stack's monitoring period.
     timers: BTreeMap<String, Timestamp>,
+    /// The stacks with a route that does not serve. Objects outside the stack can repair it.
+    awaiting_routes: BTreeSet<String>,
 }
 
 /// Returns the current revision of `stack`, unless it has already succeeded.
@@ -38,6 +40,12 @@ impl SuccessRecorder {
     }
 
     pub fn observe(&mut self, store: &Store, change: &Change) {
+        if matches!(
+            change,
+            Change::Cluster(_) | Change::Node(_) | Change::Service(_) | Change::Secret(_)
+        ) {
+            self.changed.append(&mut self.awaiting_routes);
+        }
         let stack = match change {
             Change::Revision(Delta {
                 new: Some(revision), ..
@@ -89,6 +97,11 @@ impl SuccessRecorder {
                     has_succeeded: true,
                     ..revision.clone()
                 });
+            } else if matches!(
+                status.state,
+                State::Failed(Failure::Route(..) | Failure::Gateway(_))
+            ) {
+                self.awaiting_routes.insert(stack);
             } else if status.state == State::Monitoring {
                 let ends = status
                     .members

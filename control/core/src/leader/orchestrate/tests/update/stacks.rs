@@ -74,6 +74,25 @@ fn repeated_rollbacks_walk_back_and_keep_manual_scale() {
 }
 
 #[test]
+fn revision_succeeds_once_another_service_repairs_its_route() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    let mut app = member("app", GOOD);
+    app.spec.labels.extend([
+        label(HTTP, "app.test:80"),
+        label("mesh.route.forward-auth", "http://auth:80/"),
+    ]);
+    deploy(&mut cluster, &[app]);
+    let has_succeeded = |it: &VirtualCluster| it.store.revisions("shop").all(|it| it.has_succeeded);
+    assert!(!has_succeeded(&cluster));
+    let mut auth = service_spec("auth", 1);
+    auth.labels.extend([label(HTTP, "auth.test:80")]);
+    cluster.create_service(auth).unwrap();
+    cluster.run_for(secs(30));
+    assert!(has_succeeded(&cluster));
+}
+
+#[test]
 fn failed_revisions_are_reported_and_never_displace_the_last_good_one() {
     let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
     deploy(&mut cluster, &[member("app", GOOD), member("other", GOOD)]);
