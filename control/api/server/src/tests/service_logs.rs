@@ -306,10 +306,11 @@ async fn task_that_disappears_during_read_keeps_its_lines() {
         let ((lines, failure), ()) = tokio::join!(read(&client, &path), remove);
         assert_eq!((lines.len(), failure), (1, None), "{parameter}");
         assert_eq!(lines[0].ends_with(",slot=1 a"), has_slot, "{lines:?}");
-        // A client without the slot can inspect the task once.
+        // A client without the slot can inspect the task for ten minutes.
         for is_found in [!has_slot, false] {
             let (status, _) = client.ask("GET", &format!("/tasks/{}", task.id), "").await;
             assert_eq!(status.is_success(), is_found, "{parameter}");
+            tokio::time::advance(std::time::Duration::from_mins(10)).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the tasks whose log lines a client has been sent, until that client has inspected them.
+//! Keeps the tasks whose log lines a client has been sent, so that the client can still inspect them.
 //!
 //! Docker's CLI inspects a task at its first line, and exits if the task is gone. A task can leave the task history at
 //! any time before that.
@@ -14,15 +14,16 @@ use tokio::time::Instant;
 
 /// Maximum number of kept tasks. The oldest one is dropped first.
 const TASKS_MAX: usize = 1024;
-/// Time after which a task is no longer shown. Not every client inspects the tasks.
+/// Time after which a task is no longer shown.
 const LIFETIME: Duration = Duration::from_mins(10);
 
-/// One entry for each expected inspection, oldest first.
+/// The kept tasks, oldest first.
 static KEPT: Mutex<VecDeque<(Arc<Task>, Instant)>> = Mutex::new(VecDeque::new());
 
-/// Keeps `task` for one inspection.
+/// Keeps `task` for [`LIFETIME`].
 pub fn keep(task: &Arc<Task>) {
     let mut kept = KEPT.lock();
+    kept.retain(|(other, at)| other.id != task.id && at.elapsed() < LIFETIME);
     if kept.len() == TASKS_MAX {
         kept.pop_front();
     }
@@ -31,19 +32,8 @@ pub fn keep(task: &Arc<Task>) {
 
 /// Returns the kept task with the full ID `id`.
 pub fn find(id: &str) -> Option<Arc<Task>> {
-    let kept = KEPT.lock();
-    position(&kept, id).map(|index| Arc::clone(&kept[index].0))
-}
-
-/// Returns the kept task with the full ID `id`, and counts that as its inspection.
-pub fn take(id: &str) -> Option<Arc<Task>> {
-    let mut kept = KEPT.lock();
-    let index = position(&kept, id)?;
-    kept.remove(index).map(|(task, _)| task)
-}
-
-fn position(kept: &VecDeque<(Arc<Task>, Instant)>, id: &str) -> Option<usize> {
     let id: TaskId = id.parse().ok()?;
-    kept.iter()
-        .position(|(task, at)| task.id == id && at.elapsed() < LIFETIME)
+    let kept = KEPT.lock();
+    let (task, at) = kept.iter().find(|(task, _)| task.id == id)?;
+    (at.elapsed() < LIFETIME).then(|| Arc::clone(task))
 }

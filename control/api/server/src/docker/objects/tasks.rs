@@ -50,7 +50,7 @@ pub async fn inspect(
     Path(id): Path,
 ) -> Result<JsonResponse<WireTask>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
-    let logged = logged_tasks::take(&id);
+    let logged = logged_tasks::find(&id);
     let found = store
         .find_task(&id)
         .or_else(|error| logged.as_ref().ok_or(error))
