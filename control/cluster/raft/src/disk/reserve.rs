@@ -46,7 +46,7 @@ impl Reserve {
         let file = File::options().write(true).open(path).ok()?;
         let placeholder = path.with_extension("reserve");
         let held = fs::metadata(&placeholder).map_or(0, |file| file.blocks() * BLOCK);
-        let reserved = held.max(bytes_past_end(&file));
+        let reserved = held + bytes_past_end(&file);
         let _ = fs::remove_file(&placeholder);
         let mut reserve = Self {
             file,
@@ -108,11 +108,8 @@ impl Drop for Reserve {
             .truncate(true)
             .mode(0o600)
             .open(&self.placeholder);
-        if placeholder
-            .ok()
-            .and_then(|file| allocate(&file, 0, self.reserved))
-            .is_none()
-        {
+        let released = self.reserved.saturating_sub(bytes_past_end(&self.file));
+        if !placeholder.is_ok_and(|file| released == 0 || allocate(&file, 0, released).is_some()) {
             let _ = fs::remove_file(&self.placeholder);
         }
     }
