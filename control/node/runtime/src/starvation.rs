@@ -14,7 +14,7 @@ use std::time::Duration;
 use mesh_model::id::TaskId;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::counters::MachineCounters;
 pub use self::counters::{Stalls, TaskCounters};
@@ -25,6 +25,8 @@ use crate::Runtime;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between the two samples that [`Starvation::measure`] takes.
 const MEASUREMENT_TIME: Duration = Duration::from_millis(500);
+/// Maximum duration of a measurement.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A resource of which a node can be starved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,10 +110,14 @@ impl Starvation {
         if *measured_at >= Some(called_at) {
             return;
         }
-        let old = sample_all(start, runtime).await;
-        sleep(MEASUREMENT_TIME).await;
-        let new = sample_all(start, runtime).await;
-        self.0.detector.lock().observe(&old, &new);
+        let measurement = async {
+            let old = sample_all(start, runtime).await;
+            sleep(MEASUREMENT_TIME).await;
+            let new = sample_all(start, runtime).await;
+            self.0.detector.lock().observe(&old, &new);
+        };
+        // If the runtime hangs, the monitor's last judgement stands.
+        let _ = timeout(MEASUREMENT_TIMEOUT, measurement).await;
         *measured_at = Some(Instant::now());
     }
 

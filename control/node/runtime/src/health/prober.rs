@@ -97,18 +97,12 @@ async fn run(
             }
         };
         last_discarded = false;
+        let end = now();
         if tracker.needs_excuse(&outcome) && starvation.excuse(task).is_none() {
             starvation.measure(runtime).await;
         }
         tracker.record(at, age(), &outcome, || starvation.excuse(task));
-        log.push(
-            HealthResult {
-                start,
-                end: now(),
-                outcome,
-            },
-            tracker.failing_streak(),
-        );
+        log.push(HealthResult { start, end, outcome }, tracker.failing_streak());
         let next_probe = tracker.next_probe_in(age());
         let next_report = tracker.next_report_in(age());
         let next_report = next_report.filter(|wait| *wait <= next_probe.unwrap_or_default());
