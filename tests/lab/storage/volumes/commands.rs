@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::support::disks::{path, run};
 use crate::support::harness::{Lab, in_docker, is_in_docker};
 
 #[test]
@@ -221,12 +222,33 @@ fn docker_volume_is_moved_backed_up_and_restored_from_manager() {
     in_docker(|| move_back_up_and_restore(&Lab::up("volmoved", 3)));
 }
 
-/// A bind mount of a directory that all lab nodes can see stands in for an NFS export.
+/// A FUSE file system that the nodes of a later lab all see. It stands in for an NFS export.
+struct SharedStorage {
+    mount: tempfile::TempDir,
+    _files: tempfile::TempDir,
+}
+
+impl SharedStorage {
+    fn mount() -> Self {
+        let mount = tempfile::tempdir().unwrap();
+        let files = tempfile::tempdir().unwrap();
+        run("bindfs", &[path(files.path()), path(mount.path())]);
+        Self { mount, _files: files }
+    }
+}
+
+impl Drop for SharedStorage {
+    fn drop(&mut self) {
+        run("umount", &["--lazy", path(self.mount.path())]);
+    }
+}
+
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs bindfs; run with `make test-full PARTS=storage`"]
 fn task_moves_once_its_external_volume_exists_on_target_node() {
-    let (lab, shared) = (Lab::with_managers("volnfs", 2, 1), tempfile::tempdir().unwrap());
-    let device = format!("device={}", shared.path().display());
+    let shared = SharedStorage::mount();
+    let lab = Lab::with_managers("volnfs", 2, 1);
+    let device = format!("device={}", shared.mount.path().display());
     let create = [
         "volume",
         "create",
