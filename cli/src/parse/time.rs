@@ -28,7 +28,9 @@ pub fn timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, 
                 zone,
             )
         });
-    match time {
+    // The API has no times before 1970, and takes 0 for no limit.
+    let earliest = Timestamp::UNIX_EPOCH + SignedDuration::from_nanos(1);
+    match time.map(|it| it.max(earliest)) {
         Some(time) => Ok(format!("{}.{:09}", time.as_second(), time.subsec_nanosecond())),
         None => Err(ValueError::invalid(
             "time",
@@ -65,6 +67,14 @@ mod tests {
         }
         for text in ["", "soon", "1700000000.1234567890", "2023-13-01", "-5s"] {
             assert!(timestamp(text, now, &zone).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn time_before_1970_becomes_earliest_time() {
+        for text in ["1960-01-01T00:00:00.5Z", "1970-01-01", "600000h"] {
+            let parsed = timestamp(text, Timestamp::UNIX_EPOCH, &TimeZone::UTC);
+            assert_eq!(parsed.unwrap(), "0.000000001");
         }
     }
 }

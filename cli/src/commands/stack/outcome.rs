@@ -276,6 +276,8 @@ async fn failure(
                  cause and deploy again."
             ));
         }
+        // A rollback keeps a route's authentication.
+        _ if status.reason == Some(RolloutReason::Route) => "; see `meshctl route ls`".to_owned(),
         Some((Some(_), _)) => format!(", or choose another revision from `meshctl stack history {stack}`"),
         Some((_, Some(parent))) => {
             format!(", or return the whole stack to revision {parent} with `meshctl stack rollback {stack}`")
