@@ -27,6 +27,7 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         State::Failed(Failure::Run(run)) => {
             (run.error.clone().unwrap_or_default(), run.cause.map(show_cause))
         }
+        State::Failed(Failure::NotListening(..)) => (String::new(), None),
         _ => rollout
             .failed_task()
             .and_then(|id| store.task(id))
@@ -38,6 +39,14 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
     let choices = store
         .service_tasks(service.id)
         .filter_map(|task| data::directory_choice(store, task));
+    let is_complete = rollout.state == State::Complete(Completion::Running);
+    let silent = rollout.replicas.silent_server(service).filter(|_| is_complete);
+    let silent = silent.map(|(task, port)| {
+        format!(
+            "warning: task {} does not listen on port {port} yet",
+            task.slot_name()
+        )
+    });
     let mut shown = WireRollout {
         service: service.spec.name.to_string(),
         state: show_state(&rollout.state),
@@ -51,6 +60,7 @@ pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store
         warnings: killed
             .map(|it| format!("warning: task {} was {}; {advice}", it.slot_name(), it.status.err))
             .chain(choices.map(|it| format!("warning: {it}")))
+            .chain(silent)
             .collect(),
         ..WireRollout::default()
     };

@@ -21,6 +21,8 @@ const STARTUP_MAX: Duration = Duration::from_mins(5);
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Time for which a new task may wait for a node, as it does while the leader places its new volumes.
 const PLACEMENT_MAX: Duration = Duration::from_secs(2);
+/// Time within which a node reports the ports of a task that has become healthy.
+const PORT_REPORT_MAX: Duration = Duration::from_secs(5);
 /// Number of failures of one replica that make a crash loop.
 pub const LOOP_FAILURES: usize = 3;
 /// Maximum time from the first to the last of those failures.
@@ -232,6 +234,24 @@ pub fn slow_replacement(store: &Store, replica: &Replica<'_>, now: Timestamp) ->
         .start_period
         .unwrap_or_default();
     overdue(store, starting, OUTAGE_MAX.max(start_period), now)
+}
+
+/// Returns the fault of a replica whose task counts as running, but has not opened a port of its predecessor.
+pub fn missing_listener(
+    store: &Store,
+    service: &Service,
+    replica: &Replica<'_>,
+    now: Timestamp,
+) -> Option<Fault> {
+    let (task, port) = replica.missing_listener(service)?;
+    let start_period = task.spec.container.health.start_period.unwrap_or_default();
+    let is_overdue = now.since(task.meta.created_at.max(task.start_at)) > OUTAGE_MAX.max(start_period)
+        && now.since(task.running_at?) > PORT_REPORT_MAX;
+    is_overdue.then(|| Fault {
+        cause: format!("{} does not listen on port {port}", name(store, task)),
+        has_log: true,
+        ..Fault::default()
+    })
 }
 
 fn overdue(store: &Store, starting: &Assessment<'_>, limit: Duration, now: Timestamp) -> Option<Fault> {

@@ -258,9 +258,14 @@ impl Check<'_> {
             _ => self
                 .lasting_fault()
                 .or_else(|| self.replicas.iter().find_map(|it| self.replica_fault(it)))
-                .or_else(|| self.missing_listener())?,
+                .or_else(|| self.replicas.iter().find_map(|it| self.missing_listener(it)))?,
         };
-        let severity = if self.is_down() { Critical } else { Warning };
+        let mut running = self.replicas.iter().filter(|it| it.probably_serves());
+        let severity = if running.all(|it| self.missing_listener(it).is_some()) {
+            Critical
+        } else {
+            Warning
+        };
         let finding = self.finding(Kind::ServiceUnhealthy, severity, &self.describe_counts(), fault);
         Some(finding.caused_by([subject(self.service)]))
     }
@@ -280,15 +285,8 @@ impl Check<'_> {
         }
     }
 
-    fn missing_listener(&self) -> Option<Fault> {
-        let State::Failed(Failure::NotListening(task, port)) = self.state else {
-            return None;
-        };
-        Some(Fault {
-            cause: format!("task {} does not listen on port {port}", task.slot_name()),
-            has_log: true,
-            ..Fault::default()
-        })
+    fn missing_listener(&self, replica: &Replica<'_>) -> Option<Fault> {
+        replicas::missing_listener(self.store, self.service, replica, self.now)
     }
 
     fn failed_update(&self) -> Option<Finding> {

@@ -9,6 +9,7 @@ use super::condition::{Assessment, Condition, End, Wait};
 use super::obstacle::{finished_replicas, vacant_nodes};
 use crate::leader::orchestrate::outdated::{is_absent_global_task, is_outdated};
 use crate::leader::orchestrate::slot::Slot;
+use crate::leader::orchestrate::succession::missing_port;
 use crate::leader::orchestrate::task_facts::{ended_by_itself, is_from_current_run};
 use crate::store::Store;
 
@@ -78,6 +79,12 @@ impl<'a> Replica<'a> {
     /// Returns whether a task of the replica [probably serves](Condition::probably_serves).
     pub fn probably_serves(&self) -> bool {
         self.tasks.iter().any(|it| it.condition.probably_serves())
+    }
+
+    /// Returns the current task if it counts as running without a port on which its predecessor listened, and that port.
+    pub fn missing_listener(&self, service: &Service) -> Option<(&'a Task, u16)> {
+        let task = self.current?;
+        Some((task, missing_port(service, task)?))
     }
 
     /// Returns whether a task of the replica is meant to run.

@@ -193,6 +193,9 @@ impl Observer {
             .failures
             .iter()
             .any(|(slot, count)| slot.service == service.id && *count >= FAILURES_MAX);
+        let missing_listener = replicas.missing_listener(service);
+        let overdue_listener = missing_listener
+            .filter(|(task, _)| task.running_at.is_some_and(|at| now >= at + start_grace(task)));
         let state = match obstacle {
             _ if let Some(schedule) = &service.schedule => self.of_schedule(schedule),
             _ if let Some(update) = stopped => State::Failed(Failure::Paused(update)),
@@ -202,19 +205,15 @@ impl Observer {
             }
             Some(Obstacle::NoEligibleNode) => State::Complete(Completion::NoEligibleNode),
             Some(Obstacle::DependencyFailed(it)) if !is_converged => State::Failed(Failure::Dependency(it)),
+            _ if let Some((task, port)) = overdue_listener => {
+                State::Failed(Failure::NotListening(task, port))
+            }
             _ if !is_converged && keeps_failing => State::Failed(Failure::KeepsFailing),
             _ if !is_converged => State::InProgress,
             _ if let Some(failure) = update.and_then(|it| it.failure.as_ref()) => {
                 State::Failed(Failure::RolledBack(failure))
             }
-            _ if let Some((task, port)) = replicas.missing_listener(service) => {
-                let is_overdue = task.running_at.is_some_and(|at| now >= at + start_grace(task));
-                if is_overdue {
-                    State::Failed(Failure::NotListening(task, port))
-                } else {
-                    State::InProgress
-                }
-            }
+            _ if missing_listener.is_some() => State::InProgress,
             _ if service.spec.mode.is_job() => State::Complete(Completion::JobComplete),
             _ if let Some(failure) = route_failure(store, service) => State::Failed(failure),
             _ if is_held && !is_monitored => State::Held,

@@ -16,6 +16,7 @@ use crate::support::hold::{HOST, fetch};
 use crate::support::images::import_busybox;
 use crate::support::keep_alive::whoami_on;
 use crate::support::nodes::on;
+use crate::support::notifications::problems;
 use crate::support::tasks::{inside, lab_with_network, start, task_ids};
 use crate::support::threads::StopOnDrop;
 use crate::support::traffic::{paced, whoami};
@@ -246,6 +247,56 @@ fn start_first_update_fails_if_task_never_listens() {
         );
         assert_eq!(task_ids(&lab, "web"), old);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn stop_first_release_that_never_listens_spares_other_replica() {
+    let lab = Lab::up("hspare", 1);
+    let create = "service create -q --no-healthcheck --container-label mesh.start-grace=8s --replicas 2";
+    lab.must(&format!("{create} --name web -p 8080:80 mesh/whoami:1"));
+    let old = task_ids(&lab, "web");
+    let failed = lab.ctl(&["service", "update", "--env-add", "WHOAMI_PORT=81", "web"]);
+    assert_eq!(failed.code, 1, "{failed:?}");
+    assert!(
+        failed
+            .stderr
+            .trim_end()
+            .ends_with("keeps running, but does not listen on port 80"),
+        "{failed:?}"
+    );
+    assert_eq!(task_ids(&lab, "web").intersection(&old).count(), 1);
+    let wait_for_problem = |severity: &str| {
+        lab.wait("status to name the port", || {
+            let names_port = |it: &serde_json::Value| {
+                it["Severity"] == severity
+                    && it["Cause"]
+                        .as_str()
+                        .unwrap()
+                        .contains("does not listen on port 80")
+            };
+            problems(&lab, 1).iter().any(names_port).then_some(())
+        });
+    };
+    wait_for_problem("warning");
+    lab.must("service update -d --update-parallelism 0 web");
+    wait_for_problem("critical");
+
+    lab.must("service update -q --env-rm WHOAMI_PORT web");
+    let first = lab.ctl(&[
+        "service",
+        "create",
+        "--no-healthcheck",
+        "-p",
+        "8081:81",
+        "-e",
+        "WHOAMI_START_DELAY=1h",
+        "mesh/whoami:1",
+    ]);
+    assert!(
+        first.stderr.contains("does not listen on port 81 yet"),
+        "{first:?}"
+    );
 }
 
 #[test]

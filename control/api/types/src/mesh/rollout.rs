@@ -33,7 +33,7 @@ pub struct Rollout {
     pub is_rollback: bool,
     /// Whether a task is monitored that has neither passed a health check nor begun to listen, and so may exit at once.
     pub has_unproven_task: bool,
-    /// One message for each task that had to be killed.
+    /// Messages about tasks, such as one that had to be killed or does not listen.
     pub warnings: Vec<String>,
     /// In a stack, the revisions of the running tasks. `null` stands for a task that no kept revision defines.
     pub revisions: Vec<Option<u32>>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_model::id::TaskId;
 use mesh_model::label::DEFAULT_HOLD;
-use mesh_model::object::{Service, Succession, Task, TaskState};
+use mesh_model::object::{Health, Service, Succession, Task, TaskState};
 use mesh_model::port::Protocol;
 use mesh_model::spec::{ServiceSpec, UpdateOrder};
 
@@ -20,6 +20,8 @@ use crate::store::Store;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time that a replacement has to listen, unless it has [`START_GRACE`](mesh_model::label::START_GRACE).
 const DEFAULT_GRACE: Duration = Duration::from_mins(10);
+/// Time for which a program must run if it has neither a health check nor a port that could show that it works.
+pub(crate) const PROOF_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the succession of the new `task`, or `None` if no start of its service has succeeded yet.
 pub(super) fn of(draft: &Draft<'_>, service: &Service, task: &Task) -> Option<Box<Succession>> {
@@ -117,6 +119,12 @@ pub(crate) fn start_grace(task: &Task) -> Duration {
         .label_values()
         .start_grace
         .unwrap_or(DEFAULT_GRACE)
+}
+
+/// Returns whether the container of `task` has neither a health check nor a listening port.
+pub(crate) fn is_silent(task: &Task) -> bool {
+    let container = task.status.container.as_ref();
+    container.is_some_and(|it| it.health == Health::None && it.listening.is_empty())
 }
 
 /// Returns a required port on which the running `task` does not listen. A health check proves nothing about the port,

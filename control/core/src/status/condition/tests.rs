@@ -14,6 +14,7 @@ use super::*;
 use crate::features::gateway::GatewayFault;
 use crate::status::rollout::{Completion, Failure, Observer, State};
 use crate::status::{Counts, Replica};
+use crate::store::{Transaction, Write};
 use crate::testing::{Behaviour, VirtualCluster, init_request, network_spec, service_spec, volume};
 
 const SETTLE: Duration = Duration::from_secs(10);
@@ -145,7 +146,16 @@ fn silent_task_is_proven_by_time_unless_it_should_listen() {
     ] {
         let mut cluster = VirtualCluster::new(1, 1);
         let id = start(&mut cluster, spec);
-        let started = oldest(&cluster, id).task.running_at.unwrap();
+        let mut task = cluster.live(id).remove(0);
+        let started = task.running_at.unwrap();
+        task.status.container = Some(ContainerStatus::default());
+        let writes = vec![Write::update(task.into())];
+        cluster
+            .commit(&Transaction {
+                at: cluster.now,
+                writes,
+            })
+            .unwrap();
         let service = cluster.store.service(id).unwrap();
         let is_unproven = |millis| {
             let now = started + Duration::from_millis(millis);

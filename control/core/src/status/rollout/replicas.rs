@@ -1,22 +1,17 @@
 //! Counts the replicas of a service that have reached its spec.
 
-use std::time::Duration;
-
-use mesh_model::object::{Health, Service, Startup, Task};
+use mesh_model::object::{Service, Startup, Task};
 use mesh_model::spec::ServiceMode;
 use mesh_model::time::Timestamp;
 
 use crate::leader::orchestrate::outdated::is_stopping;
 use crate::leader::orchestrate::slot::Slot;
-use crate::leader::orchestrate::succession::{declared, missing_port};
+use crate::leader::orchestrate::succession::{PROOF_TIME, declared, is_silent};
 use crate::leader::orchestrate::task_facts::is_unschedulable;
 use crate::leader::orchestrate::update_status::is_updating;
 use crate::status::condition::serves;
 use crate::status::{Replica, eligible_nodes};
 use crate::store::Store;
-
-/// Time for which a program must run if it has neither a health check nor a port that could show that it works.
-const PROOF_TIME: Duration = Duration::from_secs(1);
 
 /// The replicas of a service. A global service has one on each eligible node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -91,10 +86,7 @@ impl<'a> Replicas<'a> {
 
     /// Returns a task that counts as running, and a port on which it has yet to listen.
     pub fn missing_listener(&self, service: &Service) -> Option<(&'a Task, u16)> {
-        self.all
-            .iter()
-            .filter_map(|it| it.current)
-            .find_map(|task| Some((task, missing_port(service, task)?)))
+        self.all.iter().find_map(|it| it.missing_listener(service))
     }
 
     pub(super) fn are_opening_ports(&self) -> bool {
@@ -107,13 +99,22 @@ impl<'a> Replicas<'a> {
     /// Returns whether a task has neither passed a health check nor begun to listen. Without a declared TCP port,
     /// [`PROOF_TIME`] is proof too.
     pub(super) fn has_unproven_task(&self, service: &Service, now: Timestamp) -> bool {
-        let should_listen = !declared(&service.spec).is_empty();
-        self.all.iter().filter_map(|it| it.current).any(|task| {
-            let container = task.status.container.as_ref();
-            let has_proof = container.is_some_and(|it| it.health != Health::None || !it.listening.is_empty());
-            let is_young = task.running_at.is_some_and(|at| now < at + PROOF_TIME);
-            !has_proof && (should_listen || is_young)
-        })
+        let is_young = |task: &Task| task.running_at.is_some_and(|at| now < at + PROOF_TIME);
+        self.silent_tasks().any(is_young) || self.silent_server(service).is_some()
+    }
+
+    /// Returns a task that listens on no port although `service` declares one, and that port.
+    pub fn silent_server(&self, service: &Service) -> Option<(&'a Task, u16)> {
+        // The node does not see the ports of a task on the host network.
+        let task = self.silent_tasks().find(|task| !task.endpoints.is_empty())?;
+        Some((task, declared(&service.spec).pop_first()?))
+    }
+
+    fn silent_tasks(&self) -> impl Iterator<Item = &'a Task> {
+        self.all
+            .iter()
+            .filter_map(|it| it.current)
+            .filter(|task| is_silent(task))
     }
 
     pub(super) fn has_unschedulable_task(&self) -> bool {

@@ -7,6 +7,7 @@ use crate::leader::draft::Draft;
 use crate::leader::orchestrate::outdated::{is_slot_held_back, is_slot_outdated};
 use crate::leader::orchestrate::recovery::waits_for_node_recovery;
 use crate::leader::orchestrate::slot::Slot;
+use crate::leader::orchestrate::succession::{PROOF_TIME, is_silent, missing_port};
 use crate::leader::orchestrate::task_facts::{ended_at, ended_by_itself};
 use crate::leader::orchestrate::update_status::{config, monitor_period};
 
@@ -84,11 +85,15 @@ impl SlotProgress {
         let ended = task.status.state.is_final();
         let since = task.running_at.or_else(|| ended.then(|| ended_at(draft, task)));
         let config = config(service);
+        let delay = if is_silent(task) && !ended {
+            config.delay.max(PROOF_TIME)
+        } else {
+            config.delay
+        };
         let (until, monitored_until) = match since {
-            Some(since) => (
-                since + config.delay,
-                since.max(takeover) + monitor_period(&config),
-            ),
+            // The next replica keeps serving until this one does.
+            Some(_) if missing_port(service, task).is_some() => (Self::OPEN_END, Timestamp::ZERO),
+            Some(since) => (since + delay, since.max(takeover) + monitor_period(&config)),
             None => (Self::OPEN_END, Timestamp::ZERO),
         };
         let stage = if until <= draft.now() {

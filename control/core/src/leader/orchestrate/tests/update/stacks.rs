@@ -85,7 +85,7 @@ fn revision_succeeds_once_another_service_repairs_its_route() {
     deploy(&mut cluster, &[app]);
     let has_succeeded = |it: &VirtualCluster| it.store.revisions("shop").all(|it| it.has_succeeded);
     assert!(!has_succeeded(&cluster));
-    let mut auth = service_spec("auth", 1);
+    let mut auth = service_spec("shop_auth", 1);
     auth.labels.extend([label(HTTP, "auth.test:80")]);
     cluster.create_service(auth).unwrap();
     cluster.run_for(secs(30));

@@ -191,6 +191,44 @@ fn rollout_fails_if_replacement_never_listens_on_the_new_target_port() {
     state_after(&[82], 600, |it| matches!(it, State::Complete(_)));
 }
 
+#[test]
+fn update_keeps_other_replicas_while_replacement_does_not_listen() {
+    use crate::status::rollout::{Failure, Observer, State};
+    let (mut cluster, service) = serving(UpdateOrder::StopFirst, PublishMode::Ingress);
+    cluster.scale_service(service, 2).unwrap();
+    cluster.run_for(secs(10));
+    for task in cluster.live(service) {
+        report_ports(&mut cluster, task.id, &[80]);
+    }
+    // The virtual agent reports no ports, so the delay leaves time to report them.
+    cluster
+        .update_service(service, |spec| spec.update.delay = secs(40))
+        .unwrap();
+    set_image(&mut cluster, service, NEXT);
+    cluster.run_for(secs(30));
+    let updated = |it: &VirtualCluster| {
+        let tasks = it
+            .live(service)
+            .into_iter()
+            .filter(|task| task.spec.container.image == NEXT);
+        tasks.map(|task| task.id).collect::<Vec<_>>()
+    };
+    let first = updated(&cluster)[0];
+    report_ports(&mut cluster, first, &[]);
+    cluster.run_for(secs(700));
+    assert_eq!(updated(&cluster), [first]);
+    let store = &cluster.store;
+    let rollout = Observer::new(0).rollout(store, store.service(service).unwrap(), cluster.now);
+    assert!(matches!(
+        rollout.state,
+        State::Failed(Failure::NotListening(_, 80))
+    ));
+
+    report_ports(&mut cluster, first, &[80]);
+    cluster.run_for(secs(60));
+    assert_eq!(updated(&cluster).len(), 2);
+}
+
 /// Returns the ports that the nodes use for the tasks of the first version, by their current target port.
 fn former_ports(cluster: &VirtualCluster, service: ServiceId) -> Vec<(u16, u16)> {
     let set = full(&cluster.store, node(1), &NodeDirectory::of(&cluster.store));
