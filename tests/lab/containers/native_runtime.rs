@@ -231,7 +231,9 @@ fn native_task_environment_matches_docker() {
 
     let mut differences = Vec::new();
     let mut compare = |options: &str, theirs: &str, ours: &str| {
-        let (theirs, ours) = (facts(theirs), facts(ours));
+        // In a task, `localhost` is only 127.0.0.1 (docs/concepts/ipv6.md).
+        let theirs = facts(&theirs.replace("::1\tlocalhost ", "::1\t"));
+        let ours = facts(ours);
         for line in theirs.symmetric_difference(&ours) {
             if !is_known_difference(line, options) {
                 let side = if ours.contains(line) { "native" } else { "docker" };
