@@ -218,6 +218,9 @@ pub fn run(cli: Cli, output: &mut Output) -> Result<u8, CliError> {
     let status = runtime.block_on(async {
         match cli.command {
             Command::Exec(args) => exec::run(&args, &Client::new(cli.target.endpoint()?), output).await,
+            Command::Stack(stack::Verb::Run(args)) => {
+                stack::run::run(&args, &Client::new(cli.target.endpoint()?), output).await
+            }
             Command::Debug(args) => debug::run(&args, &Client::new(cli.target.endpoint()?), output).await,
             Command::Run(args) => {
                 container::run::run(&args, &Client::new(cli.target.endpoint()?), output).await

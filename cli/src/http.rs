@@ -115,6 +115,16 @@ impl HttpClient {
         Ok(self.lines(response))
     }
 
+    /// Sends a POST request with a JSON body, and returns the response as a stream of JSON lines.
+    pub async fn post_json_for_lines(
+        &self,
+        path: &str,
+        body: &impl serde::Serialize,
+    ) -> Result<JsonLines, CliError> {
+        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(&error))?;
+        Ok(self.lines(self.send_with_login(path, body.into(), None).await?))
+    }
+
     async fn send_with_login(
         &self,
         path: &str,

@@ -7,6 +7,7 @@ mod compose_directories;
 mod compose_files;
 mod compose_projects;
 mod django;
+mod one_off;
 mod privacy;
 mod shop_deployment;
 mod shop_traffic;

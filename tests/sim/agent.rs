@@ -108,6 +108,11 @@ pub struct Agent {
     next_check: u64,
 }
 
+/// An image whose program starts, but never listens.
+pub const SILENT_IMAGE: &str = "app:silent";
+/// An image whose program exits at once.
+pub const CRASHING_IMAGE: &str = "app:crashing";
+
 /// Interval between calls to `Agent::step`, in virtual nanoseconds.
 pub const AGENT_STEP: u64 = 40 * MS;
 
@@ -320,12 +325,10 @@ impl Agent {
     /// Advances the tasks to `now` and returns the messages to send to the manager.
     pub fn step(&mut self, now: u64, rng: &mut Rng) -> Vec<AgentMessage> {
         for (id, local) in &mut self.tasks {
-            let wanted = self
-                .set
-                .tasks
-                .get(id)
-                .map_or(TaskState::Remove, |task| task.desired_state);
-            local.step(wanted, now, rng, self.faults_ended);
+            let task = self.set.tasks.get(id);
+            let wanted = task.map_or(TaskState::Remove, |it| it.desired_state);
+            let image = task.map_or("", |it| it.spec.container.image.as_str());
+            local.step(wanted, image, now, rng, self.faults_ended);
         }
         let set = &self.set;
         let known = |local: &LocalTask| local.state.is_final() && local.reported == Reported::Acknowledged;
@@ -404,7 +407,7 @@ impl Agent {
 }
 
 impl LocalTask {
-    fn step(&mut self, wanted: TaskState, now: u64, rng: &mut Rng, no_failures: bool) {
+    fn step(&mut self, wanted: TaskState, image: &str, now: u64, rng: &mut Rng, no_failures: bool) {
         if self.state.is_final() || now < self.due {
             return;
         }
@@ -417,6 +420,8 @@ impl LocalTask {
                 TaskState::Preparing => TaskState::Ready,
                 TaskState::Ready if wanted < TaskState::Running => TaskState::Ready,
                 TaskState::Ready => TaskState::Starting,
+                TaskState::Starting if image == SILENT_IMAGE => TaskState::Starting,
+                TaskState::Starting if image == CRASHING_IMAGE => TaskState::Failed,
                 TaskState::Starting if !no_failures && rng.chance(50) => TaskState::Failed,
                 TaskState::Starting => TaskState::Running,
                 TaskState::Running if !no_failures && rng.chance(2) => TaskState::Failed,

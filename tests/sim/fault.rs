@@ -1,6 +1,7 @@
 //! Injects random faults into the simulation.
 
 mod half_alive;
+mod stuck_rollout;
 
 use crate::agent::Agent;
 use crate::disk::DiskFault;

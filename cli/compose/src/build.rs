@@ -123,7 +123,7 @@ fn is_remote(context: &str) -> bool {
             .any(|it| context.starts_with(it))
 }
 
-fn image_name(stack: &str, name: &str, service: &Value) -> (String, ImageName) {
+pub fn image_name(stack: &str, name: &str, service: &Value) -> (String, ImageName) {
     match service["image"].as_str() {
         Some(image) => (image.to_owned(), ImageName::Explicit),
         None => (format!("{stack}-{name}").to_lowercase(), ImageName::Generated),
@@ -138,6 +138,31 @@ fn tags(section: &Value) -> impl Iterator<Item = String> {
     items(&section["tags"])
         .filter_map(Value::as_str)
         .map(Build::with_tag)
+}
+
+/// Returns the names and tags of the image that the `build` section of the service `name` produces.
+pub fn built_names(stack: &str, name: &str, service: &Value) -> impl Iterator<Item = (String, ImageName)> {
+    let (image, origin) = image_name(stack, name, service);
+    let tags = tags(&service["build"]).map(|tag| (tag, ImageName::Explicit));
+    tags.chain([(Build::with_tag(&image), origin)])
+}
+
+/// Gives the service `selected` the image of another service with the same `build` section, unless it names an image. A
+/// service that is not deployed has no built image of its own.
+pub fn borrow_image(file: &mut Fields, stack: &str, selected: &str) -> Option<()> {
+    let services = file.get_mut("services")?.as_object_mut()?;
+    let section = services
+        .get(selected)
+        .filter(|it| it.get("image").is_none())?
+        .get("build")?;
+    let (name, twin) = services
+        .iter()
+        .find(|(name, it)| *name != selected && it.get("build") == Some(section))?;
+    let (image, _) = image_name(stack, name, twin);
+    let service = services.get_mut(selected)?.as_object_mut()?;
+    service.remove("build");
+    service.insert("image".to_owned(), image.into());
+    Some(())
 }
 
 /// Replaces each `build` section of `file` with the name of its image, and returns those names with their tags. Also
@@ -156,13 +181,14 @@ pub fn replace_with_images(file: &mut Fields, stack: &str) -> BTreeMap<String, I
                 .filter_map(source)
                 .chain(crate::project::route_secrets(service)),
         );
-        let (image, origin) = image_name(stack, name, service);
+        let (image, _) = image_name(stack, name, service);
+        if service.get("build").is_some() {
+            images.extend(built_names(stack, name, service));
+        }
         if let Value::Object(service) = service
             && let Some(section) = service.remove("build")
         {
             of_builds.extend(items(&section["secrets"]).filter_map(source));
-            images.extend(tags(&section).map(|tag| (tag, ImageName::Explicit)));
-            images.insert(Build::with_tag(&image), origin);
             service.insert("image".to_owned(), image.into());
             service.remove("platform");
         }

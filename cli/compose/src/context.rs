@@ -1,5 +1,6 @@
 //! Access to the environment variables and files that Compose files refer to.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -41,6 +42,29 @@ pub struct LoadContext {
     pub project_name: Option<String>,
     /// The warnings about the files that [`Self::add_env_files`] has read.
     pub warnings: Vec<ComposeError>,
+    /// A service that is included whatever its profiles are, and without its dependencies.
+    pub selected_service: Option<String>,
+    /// The inputs of each call of [`Self::add_env_files`], which [`Self::add_stack_variables`] repeats.
+    pub env_files: Vec<EnvFiles>,
+    /// The variables that the cluster stores for the stack, with the shell's value where it has one.
+    pub stack_variables: Variables,
+}
+
+/// The environment files that one call of [`LoadContext::add_env_files`] has read. They may be pipes.
+#[derive(Clone)]
+pub struct EnvFiles {
+    /// The variables that were set before the call.
+    outer: Variables,
+    texts: Vec<(PathBuf, String)>,
+}
+
+/// A value that gives way, because a stack's variable has another one or the shell overrides it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Overridden {
+    /// The variable `name` in the environment file at `path`.
+    Local { name: String, path: PathBuf },
+    /// The stack's variable `name`.
+    Stored { name: String },
 }
 
 /// The size and ownership of a regular file.
@@ -72,6 +96,9 @@ impl LoadContext {
             dialect: None,
             project_name: None,
             warnings: Vec::new(),
+            selected_service: None,
+            env_files: Vec::new(),
+            stack_variables: Variables::new(),
         }
     }
 
@@ -81,18 +108,81 @@ impl LoadContext {
     /// Fails if a file cannot be read or parsed. A missing `.env` is not an error.
     pub fn add_env_files(&mut self, paths: &[PathBuf]) -> Result<(), ComposeError> {
         let default = Some(self.path(".env")).filter(|path| paths.is_empty() && (self.stat)(path).is_some());
-        let own = self.variables.clone();
+        let mut texts = Vec::new();
         for path in paths.iter().chain(&default) {
+            texts.push((path.clone(), self.text(path)?));
+        }
+        let outer = self.variables.clone();
+        self.add_env_texts(&texts)?;
+        self.env_files.push(EnvFiles { outer, texts });
+        Ok(())
+    }
+
+    /// Puts the variables that the cluster stores for the stack above those of the environment files, and below those of
+    /// the shell. Returns the values that give way. Fails if an environment file is invalid with the new values.
+    pub fn add_stack_variables(&mut self, stored: Variables) -> Result<BTreeSet<Overridden>, ComposeError> {
+        let mut overridden = BTreeSet::new();
+        if stored.is_empty() {
+            return Ok(overridden);
+        }
+        let calls = self.env_files.clone();
+        let shell = calls.first().map_or(&self.variables, |it| &it.outer).clone();
+        for (name, value) in stored {
+            let effective = shell.get(&name).unwrap_or(&value).clone();
+            if effective != value {
+                overridden.insert(Overridden::Stored { name: name.clone() });
+            }
+            self.stack_variables.insert(name, effective);
+        }
+        self.variables = shell;
+        self.variables.extend(self.stack_variables.clone());
+        self.swarm_variables.clear();
+        self.warnings.clear();
+        for (path, text) in calls.iter().flat_map(|it| &it.texts) {
+            let local =
+                dotenv::parse(text, &self.variables, &Variables::new(), &mut Vec::new()).unwrap_or_default();
+            overridden.extend(self.overridden_names(&local).map(|name| Overridden::Local {
+                name,
+                path: path.clone(),
+            }));
+        }
+        for call in &calls {
+            self.add_env_texts(&call.texts)?;
+        }
+        Ok(overridden)
+    }
+
+    /// Returns the names of the `local` variables to which the stack's variables give another value.
+    pub(crate) fn overridden_names(&self, local: &Variables) -> impl Iterator<Item = String> {
+        let differs = |(name, value): &(&String, &String)| {
+            self.stack_variables.get(*name).is_some_and(|it| it != *value)
+        };
+        local.iter().filter(differs).map(|(name, _)| name.clone())
+    }
+
+    /// Returns whether [`Self::add_env_files`] has read the file at the absolute `path`.
+    pub(crate) fn has_read_env_file(&self, path: &Path) -> bool {
+        let real = |path: &Path| (self.real_path)(path).ok();
+        let mut texts = self.env_files.iter().flat_map(|it| &it.texts);
+        real(path).is_some_and(|path| texts.any(|(other, _)| real(other).as_ref() == Some(&path)))
+    }
+
+    /// Returns whether the stack's variables override the environment file at the absolute `path`.
+    pub(crate) fn is_overridden_env_file(&self, path: &Path) -> bool {
+        !self.stack_variables.is_empty()
+            && (path == self.project_dir().join(".env") || self.has_read_env_file(path))
+    }
+
+    fn add_env_texts(&mut self, texts: &[(PathBuf, String)]) -> Result<(), ComposeError> {
+        let own = self.variables.clone();
+        for (path, text) in texts {
             let swarm = self
                 .variables
                 .clone()
                 .into_iter()
                 .chain(self.swarm_variables.clone())
                 .collect();
-            // Read the file only once, because it may be a pipe.
-            let text = self.text(path)?;
-            let read =
-                |fixed, warnings: &mut _| self.parse_env(path, &text, fixed, &self.variables, warnings);
+            let read = |fixed, warnings: &mut _| self.parse_env(path, text, fixed, &self.variables, warnings);
             let fixed = if self.dialect == Some(Dialect::Swarm) {
                 &swarm
             } else {
@@ -110,6 +200,17 @@ impl LoadContext {
                 .extend(for_swarm.into_iter().filter(|(name, _)| !own.contains_key(name)));
         }
         Ok(())
+    }
+
+    /// Returns the variables that the `text` of the environment file at `path` defines, and the warnings about it.
+    pub fn read_env_file(
+        &self,
+        path: &Path,
+        text: &str,
+    ) -> Result<(Variables, Vec<ComposeError>), ComposeError> {
+        let mut warnings = Vec::new();
+        let variables = self.parse_env(path, text, &Variables::new(), &self.variables, &mut warnings)?;
+        Ok((variables, warnings))
     }
 
     /// Returns whether `profile` is enabled. The name `*` enables all profiles.

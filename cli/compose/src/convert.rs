@@ -13,6 +13,7 @@ use mesh_api::engine::content::ContentSpec;
 use mesh_api::engine::network::NetworkCreate;
 pub use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::engine::service::ServiceSpec;
+use mesh_api::mesh::ServiceFacts;
 
 use super::adapt::{ClientPaths, start_order};
 use super::build::ImageName;
@@ -41,6 +42,8 @@ pub struct Stack {
     pub keys: BTreeMap<(&'static str, String), String>,
     /// The images that the `build` sections produce, by name and tag.
     pub built_images: BTreeMap<String, ImageName>,
+    /// The parts of each service that its spec cannot carry, by service name.
+    pub facts: BTreeMap<String, ServiceFacts>,
     pub client_paths: ClientPaths,
     /// Warnings about settings that have no effect, or that give a service access to its node.
     pub warnings: Vec<ComposeError>,

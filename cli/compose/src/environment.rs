@@ -43,9 +43,17 @@ pub fn set_environment(
     let (key, mut read, none) = (format!("{key}.env_file"), Variables::new(), Variables::new());
     for file in files {
         let path = context.path(file.get("path").unwrap_or(file).as_str().unwrap_or_default());
-        if file["required"] == false && (context.stat)(&path).is_none() {
+        let is_overridden = context.is_overridden_env_file(&path);
+        let stored = if is_overridden {
+            &context.stack_variables
+        } else {
+            &none
+        };
+        if (is_overridden || file["required"] == false) && (context.stat)(&path).is_none() {
+            read.extend(stored.clone());
             continue;
         }
+        let is_reported = !is_overridden || context.has_read_env_file(&path);
         let is_implicitly_raw = is_literal && file.is_string();
         let text = context.text(&path).map_err(at(&key))?;
         let mut unset = Vec::new();
@@ -63,7 +71,19 @@ pub fn set_environment(
             )
         };
         warnings.extend(unset.into_iter().map(at(&key)));
-        for (name, value) in variables.map_err(at(&key))? {
+        let mut variables = variables.map_err(at(&key))?;
+        if !is_reported {
+            let ignored = context.overridden_names(&variables);
+            warnings.extend(ignored.map(|name| {
+                ComposeError::new(
+                    &key,
+                    format!("the stack's variable {name} overrides its value in .env"),
+                )
+            }));
+        }
+        variables.retain(|name, _| !stored.contains_key(name));
+        read.extend(stored.clone());
+        for (name, value) in variables {
             if is_implicitly_raw && value.starts_with(['"', '\'']) {
                 let message = format!(
                     "the quotes are part of the value of {name}; to strip them, use `--dialect compose`"

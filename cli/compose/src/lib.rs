@@ -40,6 +40,7 @@ mod dialect;
 mod dotenv;
 mod environment;
 mod error;
+mod facts;
 mod keys;
 mod load;
 mod merge;
@@ -67,15 +68,15 @@ pub use self::adapt::private_ports::is_loopback_network;
 pub use self::adapt::{ClientPaths, Deployed, NewVolume};
 pub use self::budget::Budget;
 pub use self::build::{Build, ImageName};
-pub use self::context::{FileInfo, LoadContext, ReadError};
-pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack};
+pub use self::context::{EnvFiles, FileInfo, LoadContext, Overridden, ReadError};
+pub use self::convert::{IMAGE_LABEL, NAMESPACE_LABEL, ResolveImage, Stack, service_name};
 pub use self::dialect::Dialect;
 pub use self::error::ComposeError;
 use self::error::Locations;
 use self::keys::{FILE_KEYS, Shape};
 use self::load::Loader;
 use self::model::Project;
-pub use self::project::directory_name;
+pub use self::project::{directory_name, top_level_name};
 pub use self::variables::Variables;
 
 /// The text of a Compose file, and the file name to show in errors and warnings.
@@ -221,6 +222,10 @@ impl Compose {
             },
         );
         let mut file = self.file.clone();
+        if let Some(selected) = &context.selected_service {
+            build::borrow_image(&mut file, name, selected);
+        }
+        let facts = facts::of_services(&file, name);
         let built_images = build::replace_with_images(&mut file, name);
         let (file, mut warnings) = (Value::Object(file), Vec::new());
         let stack =
@@ -246,6 +251,7 @@ impl Compose {
                 warnings.extend(notices::node_access(&project));
                 Ok(Stack {
                     built_images,
+                    facts,
                     client_paths,
                     ..convert::stack(&project, name, context)?
                 })

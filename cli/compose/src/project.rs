@@ -24,6 +24,20 @@ fn top_level_values(files: &[SourceFile], key: &str, context: &LoadContext) -> V
     values.collect()
 }
 
+/// Returns the top-level `name` of `files` without loading the rest, which may need variables that are not set. The name
+/// is empty if the files have none. Returns `None` if they cannot be parsed, or the name cannot be interpolated.
+pub fn top_level_name(files: &[SourceFile], context: &LoadContext) -> Option<String> {
+    let mut name = String::new();
+    for file in files {
+        for document in yaml::parse(&file.text, Dialect::Swarm).ok()? {
+            if let Some(text) = document.value["name"].as_str() {
+                name = normalized_name(&substitute(text, &context.variables, &mut Vec::new()).ok()?);
+            }
+        }
+    }
+    Some(name)
+}
+
 pub fn declares_version_3(files: &[SourceFile], context: &LoadContext) -> bool {
     top_level_values(files, "version", context)
         .iter()
@@ -81,6 +95,14 @@ pub fn apply_profiles(file: &mut Map<String, Value>, context: &LoadContext) {
         return;
     };
     let before = contents(services);
+    if let Some(Value::Object(selected)) = context
+        .selected_service
+        .as_ref()
+        .and_then(|name| services.get_mut(name))
+    {
+        selected.remove("profiles");
+        selected.remove("depends_on");
+    }
     services.retain(
         |_, service| match service.as_object_mut().and_then(|it| it.remove("profiles")) {
             Some(Value::Array(profiles)) => profiles

@@ -18,19 +18,6 @@ pub struct Learned {
     pub notes: Vec<String>,
 }
 
-/// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
-/// count, because the target's node may have denied it.
-pub(crate) fn has_passed(edge: &MapEdge) -> bool {
-    edge.traffic.received != 0
-        || edge
-            .traffic
-            .requests
-            .as_ref()
-            .is_some_and(|it| it.total > it.failed || (it.proxied != 0 && edge.caller.kind != "route"))
-        || edge.traffic.open != 0
-        || (edge.traffic.opened != 0 && edge.protocol == "tcp")
-}
-
 /// Quotes `text` as a YAML string that Compose does not interpolate.
 fn quote(text: &str) -> String {
     serde_json::Value::from(text.replace('$', "$$")).to_string()
@@ -62,11 +49,11 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
                 "Not covered: {} has contacted too many destinations to list them all.",
                 caller.name
             ));
-        } else if !has_passed(edge) && problems.is_empty() {
+        } else if !edge.has_passed() && problems.is_empty() {
             notes.push(format!(
                 "Not allowed, because the target never replied: {name}. Add a rule if it is one-way traffic."
             ));
-        } else if !has_passed(edge) {
+        } else if !edge.has_passed() {
             notes.push(format!(
                 "Not allowed, because it never succeeded: {name} ({problems})."
             ));

@@ -7,7 +7,6 @@
 
 pub mod dashboard;
 pub mod export;
-pub mod impact;
 pub mod learn;
 pub mod summary;
 pub mod terminal;

@@ -149,21 +149,12 @@ fn is_lookup(edge: &MapEdge) -> bool {
     edge.port == 0 && edge.target.kind == "external"
 }
 
-/// Formats the edge's port, such as `5432` or `53/udp`. Returns `-` if the edge has no port.
-pub(crate) fn port_name(edge: &MapEdge) -> String {
-    match (edge.port, edge.protocol.as_str()) {
-        (0, _) => "-".to_owned(),
-        (port, "udp") => format!("{port}/udp"),
-        (port, _) => port.to_string(),
-    }
-}
-
 /// Formats the edge's target with its port, if it has one, such as `db:5432`.
 pub(crate) fn target_name(edge: &MapEdge) -> String {
     if edge.port == 0 {
         edge.target.name.clone()
     } else {
-        host_port(&edge.target.name, port_name(edge))
+        host_port(&edge.target.name, edge.port_name())
     }
 }
 
@@ -227,7 +218,7 @@ impl Summary {
         };
         let bound = if traffic.held == 0 { "" } else { "≤" };
         Self {
-            port: port_name(edge),
+            port: edge.port_name(),
             rate: format!("{} {unit}", number(rate(traffic))),
             success: traffic
                 .success_rate

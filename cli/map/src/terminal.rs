@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
 use crate::summary::{
-    self, Health, NOT_MEASURED, Summary, number, or_unmeasured, port_name, rate, request_cells, target_name,
+    self, Health, NOT_MEASURED, Summary, number, or_unmeasured, rate, request_cells, target_name,
 };
 
 /// Time between the end of one refresh and the start of the next.
@@ -249,7 +249,7 @@ impl View {
             format!(
                 "{} → {}",
                 it.caller.name,
-                host_port(&it.target.name, port_name(it))
+                host_port(&it.target.name, it.port_name())
             )
         });
         let task = self.place.task.iter().map(|task| {

@@ -5,18 +5,22 @@ mod config;
 mod deploy;
 mod diff;
 mod directories;
+mod env;
 mod files;
 mod history;
 mod logs;
 mod ls;
 pub mod name;
 mod networks;
+mod notices;
 mod outcome;
+mod pause;
 mod plan;
 mod project;
 mod ps;
 mod rm;
 mod rollback;
+pub mod run;
 mod services;
 mod traffic;
 
@@ -36,6 +40,9 @@ pub enum Verb {
     Deploy(deploy::DeployArgs),
     /// Show what a deployment would change
     Diff(diff::DiffArgs),
+    /// Manage the variables that the cluster stores for a stack
+    #[command(subcommand)]
+    Env(env::Verb),
     /// List the revisions of a stack
     History(history::HistoryArgs),
     /// Fetch the logs of all services in the stack
@@ -50,8 +57,14 @@ pub enum Verb {
     Rm(rm::RmArgs),
     /// Return the services of a stack to an earlier revision
     Rollback(rollback::RollbackArgs),
+    /// Run one command with the settings of a service
+    Run(run::RunArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),
+    /// Start a stopped stack
+    Start(pause::StartArgs),
+    /// Stop all services of a stack, and keep its revisions and data
+    Stop(pause::StopArgs),
 }
 
 /// Runs the selected subcommand.
@@ -60,6 +73,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Config(args) => config::run(&args, output),
         Verb::Deploy(args) => deploy::run(&args, client, output).await,
         Verb::Diff(args) => diff::run(&args, client, output).await,
+        Verb::Env(verb) => env::run(verb, client, output).await,
         Verb::History(args) => history::run(args, client, output).await,
         Verb::Logs(args) => logs::run(&args, client, output).await,
         Verb::Ls(args) => ls::run(args, client, output).await,
@@ -67,5 +81,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Rm(args) => rm::run(&args, client, output).await,
         Verb::Rollback(args) => rollback::run(&args, client, output).await,
         Verb::Services(args) => services::run(&args, client, output).await,
+        Verb::Start(args) => pause::start(args, client, output).await,
+        Verb::Stop(args) => pause::stop(args, client, output).await,
+        // `cli.rs` runs this command, because it has an exit status of its own.
+        Verb::Run(_) => Ok(()),
     }
 }

@@ -47,16 +47,16 @@ pub enum Verb {
 /// Arguments of `meshctl user add`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl user add ann --role viewer\n  \
-    meshctl user add ci --role deployer --stack shop --expiry 720h --output ci-certs")]
+    meshctl user add ci --role deployer --stack shop --stack staging --expiry 720h --output ci-certs")]
 pub struct AddArgs {
     /// Name of the user
     name: String,
-    /// Role of the user. A viewer can only read, a deployer can release one stack, and an admin is equivalent to root on every node
+    /// Role of the user. A viewer can only read, a deployer can release its stacks, and an admin is equivalent to root on every node
     #[arg(long, value_parser = ["viewer", "deployer", "admin"])]
     role: String,
-    /// The stack that a deployer may release
+    /// A stack that a deployer may release. Can be repeated
     #[arg(long, value_name = "NAME", required_if_eq("role", "deployer"))]
-    stack: Option<String>,
+    stack: Vec<String>,
     /// Validity period of the certificate, from 1m to 87600h
     #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = expiry)]
     expiry: u64,
@@ -93,7 +93,11 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
                     [
                         it.name,
                         it.role,
-                        it.stack.unwrap_or_default(),
+                        it.stack
+                            .into_iter()
+                            .chain(it.more_stacks)
+                            .collect::<Vec<_>>()
+                            .join(","),
                         it.created_at,
                         it.expires_at,
                         it.fingerprint,
@@ -173,7 +177,8 @@ async fn request_certificate(args: &AddArgs, client: &Client) -> Result<(KeyPair
     let request = UserCreate {
         name: args.name.clone(),
         role: args.role.clone(),
-        stack: args.stack.clone(),
+        stack: args.stack.first().cloned(),
+        more_stacks: args.stack.iter().skip(1).cloned().collect(),
         certificate_request: signing_request.map_err(failed)?,
         expiry: args.expiry,
     };

@@ -3,7 +3,7 @@
 pub mod locations;
 mod ls;
 mod prune;
-mod rm;
+pub mod rm;
 pub mod transfer;
 mod use_copy;
 

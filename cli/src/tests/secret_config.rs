@@ -235,45 +235,12 @@ async fn services_use_new_secret_after_secret_is_rotated() {
     let path = path.to_str().unwrap();
     let stack = r#""Name":"web","Labels":{"com.docker.stack.namespace":"shop"}"#;
     let web = WEB.replace(r#""Name":"web""#, stack);
-    let other = WEB
-        .replace("webid", "otherid")
-        .replace("\"old\"", "\"other\"")
-        .replace("s0id", "s9id");
-    let old = r#"{"ID":"s0id","Spec":{"Name":"old","Labels":{"tier":"back"}}}"#;
-    let daemon = FakeDaemon::new(&[
-        ("GET /secrets", 200, &format!("[{old}]")),
-        ("GET /swarm", 200, "{}"),
-        ("GET /services", 200, &format!("[{web},{other}]")),
-        ("POST /secrets/create", 201, r#"{"ID":"s1id"}"#),
-        ("POST /services/webid/update", 200, "{}"),
-    ]);
+    let rotated = format!(r#"{{"Name":"old.v2","Services":[{web}]}}"#);
+    let daemon = FakeDaemon::new(&[("POST /mesh/v1/secrets/old/rotate", 200, &rotated)]);
     assert_eq!(
         daemon.meshctl(&["secret", "rotate", "-d", "old", path]).await,
         "old.v2\nupdating web to old.v2\nthe next `stack deploy` of shop will revert this secret; to keep the new \
          content, write it to the `file`, or use `external: true` and `name: old.v2` instead\n"
     );
-    let sent = daemon.changes();
-    assert_eq!(sent.len(), 2, "{sent:?}");
-    assert_eq!(
-        sent[0],
-        r#"POST /secrets/create {"Name":"old.v2","Labels":{"tier":"back"},"Data":"aHVudGVyMw=="}"#
-    );
-    let reference =
-        r#"[{"File":{"Name":"old","UID":"0","GID":"0","Mode":292},"SecretID":"s1id","SecretName":"old.v2"}]"#;
-    assert!(
-        sent[1].starts_with("POST /services/webid/update?version=7 ") && sent[1].contains(reference),
-        "{sent:?}"
-    );
-    assert_eq!(
-        daemon.meshctl(&["secret", "rotate", "-d", "nope", path]).await,
-        "no such secret: nope\n"
-    );
-
-    let last = old.replace("\"old\"", "\"old.v18446744073709551615\"");
-    let daemon = FakeDaemon::new(&[("GET /secrets", 200, &format!("[{old},{last}]"))]);
-    assert_eq!(
-        daemon.meshctl(&["secret", "rotate", "-d", "old", path]).await,
-        "cannot create a new version: old.v18446744073709551615 already has the highest possible version number\n"
-    );
-    assert_eq!(daemon.changes(), Vec::<String>::new());
+    assert!(matches!(&daemon.changes()[..], [sent] if sent.contains(r#""Data":"aHVudGVyMw==""#)));
 }

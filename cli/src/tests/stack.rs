@@ -18,8 +18,10 @@ const CASES: [(&str, &[&str]); 2] = [("full", &["full.yml"]), ("more", &["full.y
 
 const STATUS: &str = "GET /mesh/v1/stacks/shop";
 const SOLE_COPIES: &str = "GET /mesh/v1/stacks/shop/sole-copies";
+const VARIABLES: &str = "GET /mesh/v1/stacks/shop/env";
 const PLAN: &str = "POST /mesh/v1/stacks/shop/plan";
 const DEPLOY: &str = "POST /mesh/v1/stacks/shop/deploy";
+const NEW_STACK: &str = r#"{"ClusterVersion":5}"#;
 
 /// Returns the body of the deployment, which must be the only change that the daemon has received.
 fn deployed(daemon: &FakeDaemon) -> Value {
@@ -82,9 +84,14 @@ fn empty_daemon() -> FakeDaemon {
             200,
             r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#,
         ),
-        (STATUS, 200, "{}"),
+        (STATUS, 200, NEW_STACK),
+        (VARIABLES, 200, "{}"),
         (PLAN, 200, "{}"),
-        (DEPLOY, 200, r#"{"Revision":2}"#),
+        (
+            DEPLOY,
+            200,
+            r#"{"Revision":2,"Networks":[{"Name":"shop_default"}]}"#,
+        ),
         ("POST /networks/create", 201, r#"{"Id":"n","Warning":""}"#),
         ("POST /secrets/create", 201, r#"{"ID":"s"}"#),
         ("POST /configs/create", 201, r#"{"ID":"c"}"#),
@@ -195,7 +202,7 @@ async fn stack_deploy_sends_same_requests_as_docker() {
         let output = daemon.meshctl(&words).await;
         assert_eq!(as_single_requests(deployed(&daemon)), expected, "{output}");
         assert!(
-            without_warnings(&output).starts_with("Creating network shop_"),
+            without_warnings(&output).starts_with("Creating network shop_default"),
             "{output}"
         );
         docker(&daemon, &arguments).await;
@@ -220,23 +227,20 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
     std::fs::write(&path, format!("version: '3'\n{file}")).unwrap();
     let network = r#"[{"Name":"shop_default","Id":"netid","Labels":{"com.docker.stack.namespace":"shop"}}]"#;
     let secret = r#"{"ID":"keyid","Version":{"Index":9},"Spec":{"Name":"shop_key"}}"#;
+    let removal = json!({"Removed": ["service shop_old", "service shop_web", "secret shop_key"],
+        "Failures": ["network shop_default is in use by task x"]});
     let daemon = FakeDaemon::new(&[
         ("GET /services", 200, SERVICES),
         ("GET /networks", 200, network),
         ("GET /secrets", 200, &format!("[{secret}]")),
         ("GET /configs", 200, "[]"),
-        (STATUS, 200, "{}"),
+        (STATUS, 200, NEW_STACK),
+        (VARIABLES, 200, "{}"),
         (PLAN, 200, "{}"),
         (DEPLOY, 200, r#"{"Revision":2}"#),
         (SOLE_COPIES, 200, "{}"),
         ("DELETE /services/oldid", 200, ""),
-        ("DELETE /services/webid", 200, ""),
-        ("DELETE /secrets/keyid", 204, ""),
-        (
-            "DELETE /networks/netid",
-            403,
-            r#"{"message":"network shop_default is in use by task x"}"#,
-        ),
+        ("DELETE /mesh/v1/stacks/shop", 200, &removal.to_string()),
     ]);
     (daemon, dir, path.to_str().unwrap().to_owned())
 }
@@ -245,17 +249,16 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
 async fn flags_select_how_images_are_resolved() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
     for (flag, expected) in [
-        ("always", json!(["app:1", true, true])),
-        ("changed", json!(["app:1@sha256:abc", true, false])),
-        ("never", json!(["app:1@sha256:abc", false, false])),
+        ("always", json!([true, true])),
+        ("changed", json!([true, false])),
+        ("never", json!([false, false])),
     ] {
         daemon
             .meshctl(&["stack", "up", "-d", "-c", &path, "--resolve-image", flag, "shop"])
             .await;
         let stack = deployed(&daemon);
         let lookup = &stack["Images"]["shop_web"];
-        let image = &stack["Services"][0]["TaskTemplate"]["ContainerSpec"]["Image"];
-        assert_eq!(json!([image, lookup["Resolve"], lookup["Refresh"]]), expected);
+        assert_eq!(json!([lookup["Resolve"], lookup["Refresh"]]), expected);
     }
 }
 
@@ -263,8 +266,7 @@ async fn flags_select_how_images_are_resolved() {
 async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     let (daemon, _dir, path) = daemon_with_stack("");
     let label = r#""mesh.stack-dialect":"compose""#;
-    let reuse = format!(r#""{}":"on""#, mesh_api::label::REUSE_ANONYMOUS_VOLUMES);
-    let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},{reuse},"#), 1);
+    let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},"#), 1);
     for (services, version, flag, is_compose) in [
         ("[]", "", "-q", true),
         ("[]", "version: '3.8'", "-q", true),
@@ -280,61 +282,54 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
         let output = daemon
             .meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"])
             .await;
-        let change = daemon.changes().remove(0);
+        let dialect = if is_compose { "compose" } else { "swarm" };
         assert_eq!(
-            change.contains(label),
-            is_compose,
+            deployed(&daemon)["Dialect"],
+            dialect,
             "{services} {version} {flag} {output}"
-        );
-        assert!(
-            change.contains(&reuse) || services != recorded,
-            "anonymous volumes should stay in use"
         );
     }
 }
 
 #[tokio::test]
-async fn generated_image_name_is_never_pulled() {
-    let (daemon, _dir, path) = daemon_with_stack("services: {web: {build: .}}\n");
-    let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
-    assert!(
-        output.contains("has no image yet; add --build") && daemon.changes().is_empty(),
-        "{output}"
+async fn request_tells_which_images_are_built() {
+    let (daemon, _dir, path) = daemon_with_stack(
+        "services: {web: {image: 'app:1', build: .}, worker: {image: 'app:1'}, cron: {build: .}, db: {image: db}}\n",
     );
-}
-
-#[tokio::test]
-async fn new_service_gets_the_build_that_the_stack_runs() {
-    let (daemon, _dir, path) =
-        daemon_with_stack("services: {web: {image: 'app:1', build: .}, worker: {image: 'app:1'}}\n");
-    daemon.set(STATUS, 200, r#"{"Revisions":[{"Number":1}]}"#);
-    let output = daemon
+    daemon
         .meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"])
         .await;
     let stack = deployed(&daemon);
-    for service in stack["Services"].as_array().unwrap() {
-        assert_eq!(
-            service["TaskTemplate"]["ContainerSpec"]["Image"], "app:1@sha256:abc",
-            "{output}"
-        );
-    }
+    let facts = ["web", "worker", "cron", "db"].map(|name| {
+        let facts = &stack["Facts"][format!("shop_{name}")];
+        (
+            facts["BuildContext"].is_string(),
+            facts["HasGeneratedImageName"] == true,
+        )
+    });
+    assert_eq!(
+        facts,
+        [(true, false), (true, false), (true, true), (false, false)]
+    );
+}
+
+#[tokio::test]
+async fn older_leader_gets_no_deployment() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    daemon.set(STATUS, 200, "{}");
+    let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
     assert!(
-        output.contains("Service shop_worker gets the built image of shop_web"),
+        output.contains("Upgrade the managers") && daemon.changes().is_empty(),
         "{output}"
     );
 }
 
 #[tokio::test]
-async fn deploy_that_blocks_traffic_needs_confirmation() {
+async fn change_that_blocks_traffic_needs_confirmation() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    let plan = r#"{"Services":[{"Current":{"Name":"shop_web"},
-        "Spec":{"Name":"shop_web","Labels":{"mesh.allow":"none"}}}]}"#;
-    let map = r#"{"Edges":[{"Caller":{"Kind":"service","Name":"shop_old"},"Port":80,"Protocol":"tcp",
-        "Target":{"Kind":"service","Name":"shop_web"},"Traffic":{"Seconds":60,"Opened":1,"IdleSeconds":40}}]}"#;
-    daemon.set(PLAN, 200, plan);
-    daemon.set("GET /mesh/v1/policy", 200, r#"{"Default":"allow"}"#);
-    daemon.set("GET /mesh/v1/map", 200, map);
     let blocked = "this change blocks shop_old -> shop_web:80, last used 40 seconds ago";
+    let plan = json!({"Services": [{"Spec": {"Name": "shop_web"}}], "Blocked": [blocked]}).to_string();
+    daemon.set(PLAN, 200, &plan);
     let diff = daemon.meshctl(&["stack", "diff", "-c", &path, "shop"]).await;
     assert!(diff.ends_with(&format!("! {blocked}\n")), "{diff}");
     let stopped = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
@@ -342,37 +337,16 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
         stopped.contains(blocked) && daemon.changes().is_empty(),
         "{stopped}"
     );
-    for flag in ["--confirm-blocking", "--prune"] {
-        let output = daemon
-            .meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"])
-            .await;
-        assert!(daemon.changes().len() == 1, "{output}");
-    }
-    daemon.set(PLAN, 200, "{}");
-    daemon.set(
-        "GET /mesh/v1/map",
-        200,
-        &map.replace("Caller", "@")
-            .replace("Target", "Caller")
-            .replace('@', "Target"),
-    );
-    let stopped = daemon
-        .meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"])
+    let output = daemon
+        .meshctl(&["stack", "deploy", "-d", "--confirm-blocking", "-c", &path, "shop"])
         .await;
-    assert!(
-        stopped.contains("blocks shop_web -> shop_old:80") && daemon.changes().is_empty(),
-        "{stopped}"
-    );
+    assert!(daemon.changes().len() == 1, "{output}");
 
-    daemon.set(
-        "POST /mesh/v1/stacks/shop/rollback",
-        200,
-        r#"{"Services":[{"Spec":{"Name":"shop_web"}}]}"#,
-    );
+    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, &plan);
     let stopped = daemon
         .meshctl(&["stack", "rollback", "-d", "--prune", "shop"])
         .await;
-    assert!(stopped.contains("blocks shop_web -> shop_old:80"), "{stopped}");
+    assert!(stopped.contains(blocked), "{stopped}");
     assert!(matches!(&daemon.changes()[..], [plan] if plan.contains("dryRun=1")));
     daemon
         .meshctl(&["stack", "rollback", "-d", "--prune", "--confirm-blocking", "shop"])
@@ -382,28 +356,17 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
 
 #[tokio::test]
 async fn removing_an_authentication_service_warns_about_its_routes() {
-    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    let (daemon, ..) = daemon_with_stack("");
     let labels = r#""Labels":{"mesh.http":"a.example:80","mesh.route.forward-auth":"http://old:80/","#;
     let before = SERVICES.replacen(r#""Labels":{"#, labels, 1);
     let after = before.replace("shop_old", "shop_other");
-    daemon.set("GET /mesh/v1/map", 200, "{}");
-    let plan = format!(
-        r#"{{"Services":[{{"Spec":{{"Name":"shop_web",{labels}"com.docker.stack.namespace":"shop"}}}}}}]}}"#
-    );
-    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, &plan);
     for (services, command, warns) in [
-        (
-            &before,
-            &["stack", "diff", "--prune", "-c", &path, "shop"][..],
-            true,
-        ),
-        (&before, &["service", "rm", "unrelated"], false),
-        (&after, &["service", "rm", "oldid"], true),
-        (&after, &["stack", "rm", "shop"], true),
-        (&before, &["stack", "rollback", "-d", "--prune", "shop"], true),
+        (&before, ["service", "rm", "unrelated"], false),
+        (&after, ["service", "rm", "oldid"], true),
+        (&after, ["stack", "rm", "shop"], true),
     ] {
         daemon.set("GET /services", 200, services);
-        let output = daemon.meshctl(command).await;
+        let output = daemon.meshctl(&command).await;
         assert_eq!(
             output.contains("service shop_old, route a.example of service shop_web"),
             warns,
@@ -458,7 +421,7 @@ async fn deployment_waits_for_spare_copies() {
     daemon.set(
         STATUS,
         200,
-        "{\"State\":\"Complete\",\"Revisions\":[{\"Number\":2}]}\n",
+        "{\"ClusterVersion\":5,\"State\":\"Complete\",\"Revisions\":[{\"Number\":2}]}\n",
     );
     daemon.set(SOLE_COPIES, 200, r#"{"app:1":"n1"}"#);
     daemon.add(SOLE_COPIES, 200, "{}");
@@ -558,8 +521,8 @@ async fn stacks_can_be_listed_and_removed() {
     assert_eq!(services, "shop_old\nshop_web\n");
     assert_eq!(
         daemon.meshctl(&["stack", "rm", "shop"]).await,
-        "Removing service shop_old\nRemoving service shop_web\nRemoving secret shop_key\nRemoving network shop_default\n\
-         Failed to remove network shop_default: Error response from daemon: network shop_default is in use by task x\n\
+        "Removing service shop_old\nRemoving service shop_web\nRemoving secret shop_key\n\
+         network shop_default is in use by task x\n\
          failed to remove some resources from stack: shop\n"
     );
     let nothing = FakeDaemon::new(&[
@@ -568,6 +531,10 @@ async fn stacks_can_be_listed_and_removed() {
         ("GET /secrets", 200, "[]"),
         ("GET /configs", 200, "[]"),
         ("GET /tasks", 200, "[]"),
+        ("GET /mesh/v1/stacks/a", 200, NEW_STACK),
+        ("GET /mesh/v1/stacks/b", 200, NEW_STACK),
+        ("DELETE /mesh/v1/stacks/a", 200, r#"{"IsUnchanged":true}"#),
+        ("DELETE /mesh/v1/stacks/b", 200, r#"{"IsUnchanged":true}"#),
     ]);
     assert_eq!(
         nothing.meshctl(&["stack", "down", "a", "b"]).await,
@@ -580,5 +547,15 @@ async fn stacks_can_be_listed_and_removed() {
     assert_eq!(
         nothing.meshctl(&["stack", "ps", "a"]).await,
         "nothing found in stack: a\n"
+    );
+}
+
+#[tokio::test]
+async fn file_of_another_stack_is_not_imported_without_its_name() {
+    let (daemon, ..) = daemon_with_stack("");
+    let output = daemon.meshctl(&["stack", "env", "import", ".env.staging"]).await;
+    assert!(
+        output.contains("with --stack") && daemon.changes().is_empty(),
+        "{output}"
     );
 }

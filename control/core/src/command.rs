@@ -19,6 +19,7 @@ mod rebalance;
 pub(crate) mod refusal;
 mod restore;
 mod root_rotation;
+mod rotation;
 mod service;
 pub mod stack;
 #[cfg(test)]
@@ -50,6 +51,7 @@ pub use rebalance::rebalance_service;
 pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
+pub use rotation::{Rotation, rotate_content};
 pub use service::{create_service, remove_service, rollback_service, run_job, update_service};
 pub use user::{add_user, remove_user};
 pub use validate::{

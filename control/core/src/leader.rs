@@ -13,8 +13,9 @@
 //! | `scheduler` | Which node runs each task |
 //! | `dispatch` | Which assignments each node receives |
 //!
-//! The first three stages write to one `draft` of the store. The dispatcher reads only committed state. The other modules
-//! track the nodes, and [`roles`] keeps the Raft membership in line with their roles.
+//! The first three stages write to one `draft` of the store. The dispatcher reads only committed state. `revisions` decides
+//! whether a stack's revision has succeeded or returns. The other modules track the nodes, and
+//! [`roles`] keeps the Raft membership in line with their roles.
 //!
 //! # Proposals and time
 //!
@@ -48,6 +49,7 @@ mod reachability;
 mod registration;
 mod removed_networks;
 mod reports;
+mod revisions;
 pub mod roles;
 pub(crate) mod scheduler;
 #[cfg(test)]
@@ -57,11 +59,12 @@ pub use crate::leader::dispatch::Convergence;
 pub use event::{Actions, Event, SessionEnd, Source};
 
 use mesh_model::assignment::AssignmentDigest;
-use mesh_model::id::{Entropy, NodeId, SessionId};
+use mesh_model::id::{Entropy, NodeId, ServiceId, SessionId};
 use mesh_model::text;
 use mesh_model::time::Timestamp;
 
 use crate::command::refusal::Refusal;
+use crate::command::remove_service;
 use crate::features::data::anonymous::DataKeeper;
 use crate::features::data::moves::VolumePlanner;
 use crate::features::data::tracker::VolumeTracker;
@@ -70,7 +73,7 @@ use crate::leader::dispatch::Dispatcher;
 use crate::leader::draft::{Batch, Draft};
 use crate::leader::orchestrate::Orchestrator;
 use crate::leader::scheduler::Scheduler;
-use crate::store::{Change, Delta, History, Object, Store};
+use crate::store::{Change, Delta, History, Object, Store, Transaction};
 use adoption::Adoption;
 use clock_skew::SkewedTasks;
 use departure_tracker::DepartureTracker;
@@ -80,6 +83,7 @@ use orphans::Orphans;
 use registration::Registration;
 use removed_networks::RemovedNetworks;
 use reports::StatusReports;
+use revisions::Revisions;
 
 /// The state machine that tracks nodes and orchestrates, allocates, schedules and dispatches tasks. One instance lives
 /// for one term of Raft leadership.
@@ -115,6 +119,9 @@ pub struct Leader {
     volume_tracker: VolumeTracker,
     volumes: VolumePlanner,
     orchestrator: Orchestrator,
+    revisions: Revisions,
+    /// The one-off commands of an earlier leader. Their clients have lost their connections.
+    abandoned_runs: Vec<ServiceId>,
     allocator: Allocator,
     scheduler: Scheduler,
     dispatcher: Dispatcher,
@@ -146,6 +153,12 @@ impl Leader {
             volume_tracker: VolumeTracker::new(store),
             volumes: VolumePlanner::new(store),
             orchestrator: Orchestrator::new(store, now),
+            revisions: Revisions::new(store),
+            abandoned_runs: store
+                .services()
+                .filter(|it| it.spec.one_off_of().is_some())
+                .map(|it| it.id)
+                .collect(),
             allocator: Allocator::new(store),
             scheduler: Scheduler::new(store),
             dispatcher,
@@ -385,6 +398,7 @@ impl Leader {
     fn planning_timers(&self) -> impl Iterator<Item = Timestamp> {
         let stages = [
             self.orchestrator.wake_at(),
+            self.revisions.wake_at(),
             self.orphans.wake_at(),
             self.allocator.wake_at(),
             self.volume_tracker.wake_at(),
@@ -417,6 +431,8 @@ impl Leader {
             || self.volume_tracker.has_work()
             || self.volumes.has_work()
             || self.orchestrator.has_work()
+            || self.revisions.has_work()
+            || !self.abandoned_runs.is_empty()
             || self.allocator.has_work()
             || self.scheduler.has_work()
     }
@@ -425,6 +441,14 @@ impl Leader {
     /// components take turns making their changes to one working copy of the store.
     fn propose(&mut self, now: Timestamp, entropy: &mut dyn Entropy, actions: &mut Actions) {
         let base = self.store.clone();
+        let commands = self.plan_commands(now, entropy);
+        if !commands.is_empty() {
+            let writes = commands.iter().flat_map(|it| &it.writes);
+            let touched = writes.filter_map(|write| base.get(write.key()?)).collect();
+            self.in_flight.begin(base.index(), commands.len(), touched);
+            actions.propose = commands;
+            return;
+        }
         let mut draft = Draft::new(&base, now, entropy);
         // If any task timestamps need correcting for clock skew, commit the corrections in a separate batch first.
         // Otherwise the other planning stages could set timers from the wrong timestamps.
@@ -442,6 +466,18 @@ impl Leader {
         } = draft.finish();
         self.in_flight.begin(base.index(), transactions.len(), touched);
         (actions.propose, actions.oversized) = (transactions, oversized);
+    }
+
+    /// Returns the changes that must each be committed as a whole, which a [`Draft`] does not promise.
+    fn plan_commands(&mut self, now: Timestamp, entropy: &mut dyn Entropy) -> Vec<Transaction> {
+        if self.adoption.is_active() {
+            return Vec::new();
+        }
+        self.abandoned_runs.retain(|id| self.store.service(*id).is_some());
+        let mut commands = self.revisions.plan(&self.store, now, entropy);
+        let removals = self.abandoned_runs.iter();
+        commands.extend(removals.filter_map(|id| remove_service(&self.store, *id, now).ok()));
+        commands
     }
 
     fn plan(&mut self, draft: &mut Draft<'_>) {
@@ -492,6 +528,7 @@ impl Leader {
             self.volume_tracker.observe(store, change);
             self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
+            self.revisions.observe(store, change);
             self.allocator.observe(store, change);
             self.scheduler.observe(store, change);
         }
@@ -544,7 +581,7 @@ impl Leader {
                 self.scheduler.recheck_volumes();
                 self.scheduler.reserve_for_volumes(&self.store, [&volume.name]);
             }
-            Object::Revision(revision) => self.orchestrator.successes.queue(&self.store, &revision.stack),
+            Object::Revision(revision) => self.revisions.queue(&self.store, &revision.stack),
             Object::Cluster(_)
             | Object::Secret(_)
             | Object::Config(_)

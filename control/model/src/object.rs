@@ -44,7 +44,7 @@ pub use kind::ObjectKind;
 pub use monitoring::{Incident, Monitoring, WebhookType};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus, Silence};
-pub use release::{Member, Release, Revision};
+pub use release::{Member, Release, Removal, Retreat, Revision, Stay};
 pub use restart::RestartLabels;
 pub use succession::{Expectation, LISTENING_MAX, Startup, Succession};
 pub use task_state::{ContainerStatus, Health, TaskCause, TaskDeparture, TaskState, TaskStatus};
@@ -376,7 +376,7 @@ impl Task {
                 ..Meta::default()
             },
             service: service.id,
-            service_name: service.spec.name.clone(),
+            service_name: service.name_of_tasks(),
             spec: Arc::new(spec),
             spec_version: service.spec_version,
             slot,
@@ -564,6 +564,13 @@ impl ServiceEndpoint {
 }
 
 impl Service {
+    /// Returns the service name that the tasks carry. The task of a one-off command carries the name of the service that
+    /// it imitates, so that network policy, templates and the replica's volumes apply to it.
+    fn name_of_tasks(&self) -> Name {
+        let imitated = self.spec.one_off_of().and_then(|(_, name)| name.parse().ok());
+        imitated.unwrap_or_else(|| self.spec.name.clone())
+    }
+
     /// Returns the mounts of the local volumes that all of the service's tasks have in common, with the volumes' names.
     /// Omits a volume whose name depends on the slot, the task or the node.
     pub fn common_volumes(&self) -> Vec<(String, Mount)> {

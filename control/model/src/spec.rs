@@ -179,6 +179,35 @@ impl ServiceSpec {
     pub fn is_attachment(&self) -> bool {
         self.labels.contains_key(label::ATTACHMENT)
     }
+
+    /// Returns the stack and the service for which this temporary service runs one command ([`label::ONE_OFF`]).
+    pub fn one_off_of(&self) -> Option<(&str, &str)> {
+        self.labels.get(label::ONE_OFF)?.split_once('/')
+    }
+
+    /// Returns whether the user has scaled the service to 0, or has stopped its stack.
+    pub fn is_stopped(&self) -> bool {
+        match self.mode {
+            ServiceMode::Replicated { replicas } => replicas == 0,
+            ServiceMode::ReplicatedJob {
+                total_completions, ..
+            } => total_completions == 0,
+            ServiceMode::Global | ServiceMode::GlobalJob => self.labels.parsed().stopped_scale.is_some(),
+        }
+    }
+
+    /// Returns the spec that undoes [`label::STOPPED`]. A service that was scaled since then keeps that scale.
+    #[must_use]
+    pub fn started(&self) -> Self {
+        let mut spec = self.clone();
+        if let Some(scale) = self.labels.parsed().stopped_scale {
+            spec.labels.edit(|labels| drop(labels.remove(label::STOPPED)));
+            if let Some(current) = spec.mode.scale_mut().filter(|current| **current == 0) {
+                *current = scale;
+            }
+        }
+        spec
+    }
 }
 
 /// The scheduling mode of a service, which determines its number of tasks.
@@ -209,6 +238,17 @@ pub enum ServiceMode {
 }
 
 impl ServiceMode {
+    /// Returns the number of replicas or completions, or `None` for a global mode.
+    pub fn scale_mut(&mut self) -> Option<&mut u32> {
+        match self {
+            Self::Replicated { replicas } => Some(replicas),
+            Self::ReplicatedJob {
+                total_completions, ..
+            } => Some(total_completions),
+            Self::Global | Self::GlobalJob => None,
+        }
+    }
+
     /// Returns whether the service runs one task on each eligible node.
     pub fn is_global(self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)

@@ -48,6 +48,19 @@ pub struct User {
     /// The time at which the certificate expires.
     #[n(3)]
     pub expires_at: Timestamp,
+    /// The stacks that a deployer has besides the one in its role.
+    #[cbor(n(4), tag(60005), skip_if = "mesh_encoding::is_default")]
+    pub more_stacks: Vec<String>,
+}
+
+impl User {
+    /// Returns the stacks of a deployer. The list is empty for the other roles.
+    pub fn stacks(&self) -> Vec<String> {
+        match &self.role {
+            UserRole::Deployer(first) => [first].into_iter().chain(&self.more_stacks).cloned().collect(),
+            UserRole::Viewer | UserRole::Admin => Vec::new(),
+        }
+    }
 }
 
 /// The permissions of a user.

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::support::harness::{CmdOutput, Lab, meshctl_stdin};
+use crate::support::images::import_busybox;
 use crate::support::nodes::on;
 use crate::support::tasks::task_ids;
 use crate::support::traffic::whoami;
@@ -261,4 +262,31 @@ fn stack_deploy_waits_for_pruned_tasks() {
         std::fs::read_link(&executable).is_err(),
         "the pruned task is still running"
     );
+}
+
+#[test]
+fn task_that_is_stopped_before_it_handles_signals_ends_without_being_killed() {
+    let lab = Lab::up("latetrap", 1);
+    import_busybox(&lab, 1);
+    let file = "services:
+  worker:
+    image: busybox
+    command: sh -c 'until [ -e /go ]; do sleep 0.1; done; trap exit TERM; while sleep 0.1; do true; done'
+    stop_grace_period: 10m
+    deploy: {update_config: {monitor: 1s}}";
+    meshctl_stdin(&lab.socket(1), &["stack", "deploy", "-c", "-", "shop"], file).ok();
+    let task = lab.running("shop_worker").remove(0);
+    let container = task.value["Status"]["ContainerStatus"]["ContainerID"]
+        .as_str()
+        .unwrap();
+    lab.must("stack stop --detach shop");
+    lab.wait("the stop signal", || {
+        let found = lab.shell(lab.disk(1), "find . -name stop.json");
+        found.stdout.contains("stop.json").then_some(())
+    });
+    lab.ctl(&["exec", "--detach", container, "sh", "-c", "echo >/go"])
+        .ok();
+    lab.wait("the task to end", || {
+        lab.cluster("/tasks").as_array()?.is_empty().then_some(())
+    });
 }

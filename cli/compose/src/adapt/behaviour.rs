@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::engine::network::HOST_NETWORK;
-use mesh_api::label::{IF_STATELESS, KEEP_RUNNING, OWN_NAMES, SCHEDULE, START_GRACE, UNTIL_EXIT, is_name};
+use mesh_api::label::{KEEP_RUNNING, OWN_NAMES, SCHEDULE, START_GRACE, UNTIL_EXIT, is_name};
 use mesh_template::Budget;
 use serde_json::Value;
 
@@ -30,7 +30,6 @@ pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
         set_own_names(name, service, &owners);
         warnings.extend(warn_about_listener(name, service));
         set_default(service, START_GRACE, DEFAULT_START_GRACE);
-        set_update_defaults(service);
         if may_finish(service) {
             set_default(service, UNTIL_EXIT, "on");
             if service.restart.is_empty() {
@@ -45,17 +44,9 @@ pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
                 }
             }
         }
-        if let Some(entrypoint) = service
-            .entrypoint
-            .as_mut()
-            .filter(|it| it.is_empty() || **it == [""])
-        {
+        if let Some(entrypoint) = service.entrypoint.as_mut().filter(|it| it.is_empty()) {
             // Only the node knows the image's command. See `ImageConfig::command` in `mesh_runtime`.
-            *entrypoint = if service.command.is_empty() {
-                vec![String::new()]
-            } else {
-                std::mem::take(&mut service.command)
-            };
+            entrypoint.push(String::new());
         }
         for (variable, value) in &mut service.environment {
             let key = format!("services.{name}.environment.{variable}");
@@ -124,43 +115,6 @@ fn may_finish(service: &Service) -> bool {
         && service.deploy.mode != "global"
         && service.deploy.restart_policy.is_none()
         && !matches!(service.restart.as_str(), "always" | "unless-stopped")
-}
-
-/// Keeps a public service without data available through a bad release. Only a node knows whether the image has volumes,
-/// so [`IF_STATELESS`] names the settings that the file has not chosen.
-fn set_update_defaults(service: &mut Service) {
-    let has_data = service
-        .volumes
-        .iter()
-        .any(|it| !it.read_only && it.kind != "tmpfs" && it.driver_opts.is_none());
-    let uses_host = service.network_mode == HOST_NETWORK
-        || !service.devices.is_empty()
-        || service.ports.iter().any(|it| it.mode == "host");
-    if !is_public(service) || is_job(service) || has_data || uses_host {
-        return;
-    }
-    let deploy = &mut service.deploy;
-    let update = deploy.update_config.get_or_insert_default();
-    let mut chosen = Vec::new();
-    for (name, setting, default) in [
-        ("order", &mut update.order, "start-first"),
-        ("failure-action", &mut update.failure_action, "rollback"),
-    ] {
-        if setting.is_empty() {
-            default.clone_into(setting);
-            chosen.push(name);
-        }
-    }
-    let rollback = deploy.rollback_config.get_or_insert_default();
-    if rollback.order.is_empty() {
-        rollback.order.clone_from(&update.order);
-    }
-    if !chosen.is_empty() {
-        deploy
-            .labels
-            .entry(IF_STATELESS.to_owned())
-            .or_insert_with(|| chosen.join(","));
-    }
 }
 
 fn dns_names(name: &str, service: &Service) -> BTreeSet<String> {

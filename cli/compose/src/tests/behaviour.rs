@@ -55,45 +55,6 @@ fn restart_defaults_depend_only_on_restart_settings() {
 }
 
 #[test]
-fn only_public_service_without_data_starts_first_and_rolls_back() {
-    for (settings, expected) in [
-        ("ports: [80]", "start-first rollback start-first"),
-        (
-            "labels: {mesh.http: 'a:80'}, tmpfs: [/tmp], volumes: ['/a:/a:ro']",
-            "start-first rollback start-first",
-        ),
-        (
-            "ports: [80], deploy: {update_config: {order: stop-first}}",
-            "stop-first rollback stop-first",
-        ),
-        (
-            "ports: [80], deploy: {update_config: {failure_action: pause}}",
-            "start-first pause start-first",
-        ),
-        ("ports: [80], volumes: [/data]", ""),
-        ("ports: [80], volumes: ['/a:/a']", ""),
-        ("ports: [{target: 80, mode: host}]", ""),
-        ("ports: [80], deploy: {mode: replicated-job}", ""),
-        ("init: true", ""),
-    ] {
-        let file = format!("services: {{web: {{image: a, {settings}}}}}");
-        let spec = stack(&file).services.remove(0);
-        let [update, rollback] = [spec.update_config, spec.rollback_config].map(Option::unwrap_or_default);
-        assert_eq!(
-            [update.order, update.failure_action, rollback.order]
-                .join(" ")
-                .trim(),
-            expected,
-            "{settings}"
-        );
-    }
-    assert_eq!(
-        stack("{version: '3', services: {web: {image: a, ports: [80]}}}").services[0].update_config,
-        None
-    );
-}
-
-#[test]
 fn own_names_omit_names_that_lead_elsewhere() {
     let text = "services:
       a: {image: a, container_name: box, extra_hosts: ['far:10.0.0.1'], networks: {default: {aliases: [all, far]}}}
@@ -111,10 +72,8 @@ fn empty_entrypoint_clears_that_of_image() {
     assert_eq!(container("@entrypoint: []").command, [""]);
     for empty in ["[]", "''", "['']"] {
         let spec = container(&format!("@entrypoint: {empty}\ncommand: run it"));
-        assert_eq!(
-            (spec.command.join(" "), spec.args.len()),
-            ("run it".to_owned(), 0)
-        );
+        assert_eq!(spec.command, [""]);
+        assert_eq!(spec.args, ["run", "it"]);
     }
 }
 

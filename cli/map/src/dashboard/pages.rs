@@ -5,7 +5,7 @@ use mesh_api::percent_encode;
 
 use super::network::FLOW_FILTERS;
 use super::widgets::{PERIODS, Query, edge_query, party};
-use crate::summary::{Health, port_name};
+use crate::summary::Health;
 
 /// Returns a placeholder that the browser fills with the HTML from `region/{source}` and refreshes every `seconds`.
 fn region(source: &str, seconds: u32) -> Html {
@@ -82,7 +82,7 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Html> {
                 html! {
                     div.heading { h1 {
                         (party(&edge.caller)) " → " (party(&edge.target))
-                        @if edge.port != 0 { " " span.detail { "port " (port_name(&edge)) } }
+                        @if edge.port != 0 { " " span.detail { "port " (edge.port_name()) } }
                     } }
                     (region(&format!("edge?{parameters}"), 2))
                     (card("Would a new connection succeed?", &format!("explain?{parameters}"), 30))

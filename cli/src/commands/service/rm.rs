@@ -36,23 +36,9 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
 /// Calls [`warn_about_missing_auth`] for the services that remain after a removal, if the daemon lists them.
 pub async fn check_remaining_routes(client: &Client, output: &mut Output) {
     if let Ok(services) = client.services(&Filters::default()).await {
-        warn_about_missing_auth(&services.iter().map(|it| &it.spec).collect::<Vec<_>>(), output);
-    }
-}
-
-/// Prints a warning for each route of `services` whose `forward-auth` service is not among them.
-pub fn warn_about_missing_auth(services: &[&ServiceSpec], output: &mut Output) {
-    for spec in services {
-        for route in &spec.routing().routes {
-            if let Some(auth) = &route.options.forward_auth
-                && services.iter().all(|it| it.name != auth.service)
-            {
-                output.note(&format!(
-                    "warning: without the authentication service {}, route {route} of service {} responds with \
-                     status 503",
-                    auth.service, spec.name
-                ));
-            }
+        let specs: Vec<_> = services.iter().map(|it| &it.spec).collect();
+        for warning in ServiceSpec::missing_auth_warnings(&specs) {
+            output.note(&warning);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::files::{FileFlags, warn};
+use super::files::FileFlags;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -23,6 +23,8 @@ pub struct ConfigArgs {
 pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), CliError> {
     let files = args.files.open()?;
     let (compose, _) = files.read(files.context.dialect, !args.skip_interpolation)?;
-    warn(&compose.warnings, output);
+    for warning in &compose.warnings {
+        output.note(&format!("warning: {warning}"));
+    }
     Ok(output.raw(&compose.to_yaml())?)
 }

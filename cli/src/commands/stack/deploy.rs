@@ -8,7 +8,8 @@ use mesh_api::mesh::{PlannedService, StackPlan};
 use super::build::{prune_images, send_images, upload_images};
 use super::name::{stack_path, with_stack};
 use super::plan::{Deployment, StackFlags};
-use super::traffic::{confirm, find_blocked};
+use super::project::Purpose;
+use super::traffic::confirm;
 use super::{directories, outcome};
 use crate::client::Client;
 use crate::commands::secret_config::version::{find_downgrades, keep_advice};
@@ -19,7 +20,7 @@ use crate::output::Output;
 /// Arguments of `meshctl stack deploy`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl stack deploy --build\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop\n  meshctl stack deploy -c compose.yaml -c policy.yaml --confirm-blocking shop"
+    after_help = "Examples:\n  meshctl stack deploy --build\n  meshctl stack deploy -c stack.yml shop\n  meshctl stack deploy -c stack.yml -c production.yml --prune --detach shop\n  meshctl stack deploy -c compose.yaml --fill-volumes yes shop\n  meshctl stack deploy -c compose.yaml -c policy.yaml --confirm-blocking shop\n  meshctl stack deploy --images-from staging shop"
 )]
 pub struct DeployArgs {
     #[command(flatten)]
@@ -34,41 +35,45 @@ pub struct DeployArgs {
 
 /// Checks the stack, sends its images and the content of its new volumes, and commits it as one revision.
 pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let deployment = Deployment::read(&args.stack, client, output).await?;
+    let mut deployment = Deployment::read(&args.stack, Purpose::Deploy, client, output).await?;
+    let plan = deployment.plan(client).await?;
+    confirm(&plan, args.confirm_blocking, "correct the files", output)?;
     let Deployment {
         name,
         stack,
-        pruned,
+        deployed,
         images,
         status,
+        notices,
+        request,
         ..
-    } = &deployment;
-    let mut request = deployment.request(&args.stack);
-    let plan = deployment.plan(&request, client).await?;
+    } = &mut deployment;
     for (service, lookup) in &mut request.images {
         lookup.planned_digest = plan.registry_digests.get(service).cloned();
     }
-    let blocked = find_blocked(&plan, pruned, client, output).await;
-    confirm(blocked, args.confirm_blocking, "correct the files", output)?;
     let fills = directories::choose_fills(stack, args.stack.fill_volumes, output)?;
     if status.is_deployer {
         upload_images(images, name, client, output).await?;
     } else {
         send_images(images, client, output).await?;
     }
+    for line in stack
+        .client_paths
+        .report
+        .iter()
+        .filter(|line| notices.is_new(line))
+    {
+        output.line(line)?;
+    }
+    for notice in &plan.notices {
+        notices.note(notice, output);
+    }
+    request.notices = std::mem::take(&mut notices.digests);
     directories::create_volumes(stack, fills, client, output).await?;
     let done: StackPlan = client
         .http()
         .post(&format!("{}/deploy", stack_path(name)), &request)
         .await?;
-    request
-        .networks
-        .iter()
-        .try_for_each(|it| output.line(&format!("Creating network {}", it.name)))?;
-    request
-        .attachable
-        .keys()
-        .try_for_each(|name| output.line(&format!("Updating network {name}")))?;
     outcome::show_changes(&done, output)?;
     for service in &done.services {
         warn_about_downgrades::<SecretReference>(service, output);
@@ -83,7 +88,7 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     if args.detach {
         return outcome::detach(name, &done, output);
     }
-    outcome::wait(name, &done, pruned, args.stack.quiet, client, output).await
+    outcome::wait(name, &done, deployed, args.stack.quiet, client, output).await
 }
 
 /// Warns if the Compose files revert a service to an older version of a rotated secret or config.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use jiff::SignedDuration;
 use mesh_api::confidential::redact;
 use mesh_api::engine::service::ServiceSpec;
 use mesh_compose::IMAGE_LABEL;
@@ -11,7 +12,7 @@ use serde_json::Value;
 use super::directories;
 use super::outcome::describe_effect;
 use super::plan::{Deployment, StackFlags};
-use super::traffic::find_blocked;
+use super::project::Purpose;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -32,28 +33,24 @@ pub struct DiffArgs {
 /// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`).
 /// Also prints the observed traffic that it would block (`!`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let deployment = Deployment::read(&args.stack, client, output).await?;
-    let plan = deployment.plan(&deployment.request(&args.stack), client).await?;
-    let blocked = find_blocked(&plan, &deployment.pruned, client, output).await?;
+    let deployment = Deployment::read(&args.stack, Purpose::Diff, client, output).await?;
+    let plan = deployment.plan(client).await?;
     let paths = &deployment.stack.client_paths;
-    for line in plan.warnings.iter().chain(&paths.report) {
+    for line in plan
+        .traffic_notes
+        .iter()
+        .chain(&plan.warnings)
+        .chain(&paths.report)
+        .chain(&plan.notices)
+    {
         output.note(line);
     }
     let volume = |it| format!("+ volume {}", directories::describe(it, args.stack.fill_volumes));
     let mut lines: Vec<_> = paths.new_volumes.iter().map(volume).collect();
-    lines.extend(
-        deployment
-            .stack
-            .networks
-            .iter()
-            .map(|it| format!("+ network {}", it.name)),
-    );
-    lines.extend(
-        deployment
-            .attachable
-            .iter()
-            .map(|(name, value)| format!("~ network {name}: attachable: {value}")),
-    );
+    lines.extend(plan.networks.iter().map(|it| match it.attachable {
+        Some(value) => format!("~ network {}: attachable: {value}", it.name),
+        None => format!("+ network {}", it.name),
+    }));
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
         lines.extend(
             contents
@@ -94,7 +91,7 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     if lines.is_empty() {
         output.note("No changes.");
     }
-    lines.extend(blocked.iter().map(|message| format!("! {message}")));
+    lines.extend(plan.blocked.iter().map(|message| format!("! {message}")));
     Ok(lines.iter().try_for_each(|line| output.line(line))?)
 }
 
@@ -162,6 +159,28 @@ fn flatten(path: &str, value: &Value, fields: &mut BTreeMap<String, String>) {
                 .for_each(|(at, item)| flatten(&child(&at.to_string()), item, fields));
         }
         Value::Null => {}
+        Value::Number(number) if let Some(nanos) = number.as_i64().filter(|_| is_duration(path)) => {
+            fields.insert(
+                path.to_owned(),
+                format!("{:#}", SignedDuration::from_nanos(nanos)).replace(' ', ""),
+            );
+        }
         value => drop(fields.insert(path.to_owned(), value.to_string())),
     }
+}
+
+/// Returns whether the field at `path` is a duration in nanoseconds.
+fn is_duration(path: &str) -> bool {
+    let name = path.rsplit('.').next().unwrap_or(path);
+    [
+        "Delay",
+        "Interval",
+        "Monitor",
+        "StartInterval",
+        "StartPeriod",
+        "StopGracePeriod",
+        "Timeout",
+        "Window",
+    ]
+    .contains(&name)
 }

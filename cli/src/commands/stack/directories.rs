@@ -1,4 +1,4 @@
-//! Prepares the directories that a stack mounts: volumes that replace relative paths, and absolute paths on the nodes.
+//! Prepares the volumes that replace the relative paths which a stack mounts.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -7,13 +7,11 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use hyper::Method;
-use mesh_api::engine::container_spec::{BindOptions, Mount};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
-use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
 use mesh_api::mesh::{ClusterVolumes, VolumeRestored};
 use mesh_api::percent_encode;
-use mesh_compose::{Deployed, NewVolume, Stack};
+use mesh_compose::{NewVolume, Stack};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -41,48 +39,6 @@ pub enum Fill {
 pub async fn volume_names(client: &Client) -> Result<BTreeSet<String>, CliError> {
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
     Ok(volumes.into_iter().map(|volume| volume.name).collect())
-}
-
-/// Lets each task pass its anonymous volumes to the next one, as `docker compose` does.
-pub fn reuse_anonymous_volumes(stack: &mut Stack) {
-    for spec in &mut stack.services {
-        spec.labels
-            .entry(REUSE_ANONYMOUS_VOLUMES.to_owned())
-            .or_insert_with(|| "on".to_owned());
-    }
-}
-
-/// Clears `CreateMountpoint` where a service already has the bind mount without it. Setting the option would restart
-/// that service, and could start it on an empty directory.
-pub fn limit_host_path_creation(stack: &mut Stack, deployed: &Deployed) {
-    let creates = |mount: &Mount| mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint);
-    for spec in &mut stack.services {
-        let current = deployed
-            .containers
-            .get(&spec.name)
-            .map_or_default(|it| it.mounts.as_slice());
-        let mounts = spec
-            .task_template
-            .container_spec
-            .iter_mut()
-            .flat_map(|container| &mut container.mounts);
-        for mount in mounts.filter(|mount| creates(mount)) {
-            if !current.iter().any(|it| it.source == mount.source && !creates(it)) {
-                continue;
-            }
-            let reason = "the service was deployed without creating it";
-            let line = format!(
-                "{}: {} must exist on the nodes, because {reason}",
-                spec.name, mount.source
-            );
-            stack.client_paths.report.push(line);
-            let options = mount.bind_options.take().map(|it| BindOptions {
-                create_mountpoint: false,
-                ..it
-            });
-            mount.bind_options = options.filter(|options| *options != BindOptions::default());
-        }
-    }
 }
 
 /// Returns the volumes that replace a directory which several tasks of one service mount. On the client, those tasks
@@ -166,7 +122,7 @@ pub fn choose_fills(stack: &Stack, fill: Option<Fill>, output: &mut Output) -> R
     Ok(choices)
 }
 
-/// Prints the replacement of each path, and creates the new volumes that need files, subdirectories or an owner. The
+/// Creates the new volumes that need files, subdirectories or an owner. The
 /// first task creates any other volume on its node.
 pub async fn create_volumes(
     stack: &Stack,
@@ -175,7 +131,6 @@ pub async fn create_volumes(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let paths = &stack.client_paths;
-    paths.report.iter().try_for_each(|line| output.line(line))?;
     for (volume, fill) in paths.new_volumes.iter().zip(choices) {
         if fill == Fill::No && volume.subpaths.is_empty() && attributes(&volume.dir) == DEFAULT_ATTRIBUTES {
             continue;

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use mesh_compose::{
-    Budget, Compose, ComposeError, Dialect, FileInfo, LoadContext, SourceFile, directory_name,
+    Budget, Compose, ComposeError, Dialect, FileInfo, LoadContext, SourceFile, directory_name, top_level_name,
 };
 
 use crate::error::CliError;
-use crate::output::Output;
 
 /// The names of a project's Compose file and of its override file, in the order in which `docker compose` tries them.
 const FILE_NAMES: [&str; 4] = [
@@ -70,42 +69,26 @@ pub struct Files {
 }
 
 impl FileFlags {
-    /// Returns the name that `stack deploy` gives the stack of these files.
-    pub fn stack_name(compose_file: &[String], env_file: &[PathBuf]) -> Result<String, CliError> {
-        let flags = Self {
+    /// Returns the flags that select `compose_file` and `env_file`, and nothing else.
+    pub fn of(compose_file: &[String], env_file: &[PathBuf]) -> Self {
+        Self {
             compose_file: compose_file.into(),
             env_file: env_file.into(),
             profile: Vec::new(),
             dialect: None,
-        };
-        let files = flags.open()?;
-        // A variable that only a deployment needs, such as a version, may be missing.
-        let compose = files.preview().or_else(|error| {
-            let literal = files.read(None, false).ok().map(|(compose, _)| compose);
-            literal
-                .filter(|it| it.name().is_none_or(|name| !name.contains('$')))
-                .ok_or(error)
-        })?;
-        files.project_name(&compose)
+        }
     }
 
     /// Reads the files that the flags name, or finds them as `docker compose` does. Relative paths in all files are
     /// resolved against the directory of the first file, or against the current directory if the first file is `-`.
     pub fn open(&self) -> Result<Files, CliError> {
         let mut context = LoadContext {
-            variables: std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-                .collect(),
-            read: read_file,
-            stat,
-            list: |dir| std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect(),
-            real_path: Path::canonicalize,
             profiles: self.profile.clone(),
             dialect: self.dialect.map(|flag| match flag {
                 DialectFlag::Compose => Dialect::Compose,
                 DialectFlag::Swarm => Dialect::Swarm,
             }),
-            ..LoadContext::new(std::env::current_dir()?)
+            ..local_context()?
         };
         let mut paths = self.compose_file.clone();
         if paths.is_empty() {
@@ -165,14 +148,19 @@ impl Files {
     }
 
     /// Returns the value of `COMPOSE_PROJECT_NAME`, the top-level name or the directory's name. Fails if there is none.
-    pub fn project_name(&self, compose: &Compose) -> Result<String, CliError> {
+    pub fn stack_name(&self) -> Result<String, CliError> {
+        // A variable or environment file that only a deployment needs may be missing, or stored in the cluster.
+        let written = match self.preview() {
+            Ok(compose) => compose.name().unwrap_or_default().to_owned(),
+            Err(error) => top_level_name(&self.sources, &self.context).ok_or(error)?,
+        };
         let given = self
             .context
             .variables
             .get("COMPOSE_PROJECT_NAME")
             .map(String::as_str)
             .into_iter()
-            .chain(compose.name());
+            .chain([written.as_str()]);
         let has_dir = self.sources.first().is_some_and(|file| file.name != STDIN);
         let mut names = given
             .map(str::to_owned)
@@ -184,6 +172,20 @@ impl Files {
             )
         })
     }
+}
+
+/// Returns a context with the shell's variables and this machine's files, relative to the current directory.
+pub fn local_context() -> Result<LoadContext, CliError> {
+    Ok(LoadContext {
+        variables: std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .collect(),
+        read: read_file,
+        stat,
+        list: |dir| std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect(),
+        real_path: Path::canonicalize,
+        ..LoadContext::new(std::env::current_dir()?)
+    })
 }
 
 /// Returns whether the directory of `file` is `dir` or lies below it, both with and without following links.
@@ -263,12 +265,6 @@ fn discover(context: &LoadContext) -> Result<Vec<String>, CliError> {
         "found no compose.yaml in this directory or its parents; name a file with --compose-file <FILE>"
             .to_owned(),
     ))
-}
-
-pub fn warn(warnings: &[ComposeError], output: &mut Output) {
-    for warning in warnings {
-        output.note(&format!("warning: {warning}"));
-    }
 }
 
 fn stat(path: &Path) -> Option<FileInfo> {

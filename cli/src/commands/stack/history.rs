@@ -48,8 +48,10 @@ pub async fn run(args: HistoryArgs, client: &Client, output: &mut Output) -> Res
     };
     let row = |it: &StackRevision| {
         let state = match status.state {
+            _ if it.is_removal => "removed",
             _ if it.was_abandoned => "abandoned",
             _ if it.number != current => "replaced",
+            _ if status.is_stopped => "stopped",
             RolloutState::InProgress | RolloutState::Monitoring => "in progress",
             RolloutState::Held => "held",
             RolloutState::Complete => "running",
@@ -92,7 +94,7 @@ pub async fn run(args: HistoryArgs, client: &Client, output: &mut Output) -> Res
     for service in status
         .services
         .iter()
-        .filter(|it| it.is_modified || it.state != RolloutState::Complete)
+        .filter(|it| !status.is_stopped && (it.is_modified || it.state != RolloutState::Complete))
     {
         let difference = if service.is_modified {
             format!("; its settings differ from revision {current}")

@@ -10,9 +10,12 @@ use mesh_compose::NAMESPACE_LABEL;
 use super::files::FileFlags;
 use crate::error::CliError;
 
-/// The flags with which a command finds the stack's name if it gets none.
+/// The arguments that select a deployed stack.
 #[derive(Debug, Args)]
-pub struct NameFlags {
+pub struct StackName {
+    /// Name of the stack [default: as for `stack deploy`]
+    #[arg(value_name = "STACK", value_parser = stack_name)]
+    stack: Option<String>,
     /// Path to the Compose file that names the stack
     #[arg(
         short = 'c',
@@ -27,30 +30,51 @@ pub struct NameFlags {
     env_file: Vec<PathBuf>,
 }
 
-impl NameFlags {
+impl StackName {
     pub fn find(&self) -> Result<String, CliError> {
-        match std::env::var("COMPOSE_PROJECT_NAME") {
-            Ok(name) if !name.is_empty() => Ok(name),
-            _ => FileFlags::stack_name(&self.compose_file, &self.env_file).map_err(|error| {
-                CliError::Usage(format!("pass the stack's name; it cannot be derived: {error}"))
-            }),
-        }
+        let files = FileFlags::of(&self.compose_file, &self.env_file);
+        self.stack.clone().map_or_else(|| derive(&files), Ok)
     }
 }
 
-/// The arguments that select a deployed stack.
+/// The flags that select a stack for a command whose arguments name something else.
 #[derive(Debug, Args)]
-pub struct StackName {
+pub struct StackOption {
     /// Name of the stack [default: as for `stack deploy`]
-    #[arg(value_name = "STACK", value_parser = stack_name)]
+    #[arg(short, long, value_name = "STACK", value_parser = stack_name)]
     stack: Option<String>,
-    #[command(flatten)]
-    flags: NameFlags,
+    /// Path to a Compose file of the stack
+    #[arg(short = 'c', long, value_name = "FILE", value_delimiter = ',')]
+    compose_file: Vec<String>,
+    /// Read variables from this file instead of the .env file next to the Compose file
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
 }
 
-impl StackName {
+impl StackOption {
+    pub fn is_named(&self) -> bool {
+        self.stack.is_some()
+    }
+
+    pub fn files(&self) -> FileFlags {
+        FileFlags::of(&self.compose_file, &self.env_file)
+    }
+
     pub fn find(&self) -> Result<String, CliError> {
-        self.stack.clone().map_or_else(|| self.flags.find(), Ok)
+        self.stack.clone().map_or_else(|| derive(&self.files()), Ok)
+    }
+}
+
+/// Returns the name that `stack deploy` gives the stack of `files`.
+fn derive(files: &FileFlags) -> Result<String, CliError> {
+    match std::env::var("COMPOSE_PROJECT_NAME") {
+        Ok(name) if !name.is_empty() => Ok(name),
+        _ => files
+            .open()
+            .and_then(|files| files.stack_name())
+            .map_err(|error| {
+                CliError::Usage(format!("pass the stack's name; it cannot be derived: {error}"))
+            }),
     }
 }
 

@@ -22,6 +22,9 @@ const SPARE_COPY_TIMEOUT: Duration = Duration::from_mins(2);
 /// Each poll makes the leader list the images of every node.
 const SPARE_COPY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Time for which a service may wait for its start or a dependency before that is printed.
+const ROUTINE_TIME: Duration = Duration::from_secs(15);
+
 /// Describes the effect on the tasks of an existing service. Returns `None` if the service is new or up to date.
 pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
     Some(match effect {
@@ -31,13 +34,21 @@ pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
         ServiceEffect::Interrupts => "its only task stops first, so it is down until the new one is ready",
         ServiceEffect::RunsJob => "the job runs again",
         ServiceEffect::RetriesJob => "the job has failed and runs again",
-        ServiceEffect::RestartsTasks => "its failed tasks start again",
+        ServiceEffect::RestartsTasks => "its failed or stopped tasks start again",
         ServiceEffect::ContinuesUpdate => "its unfinished update continues",
     })
 }
 
 /// Prints one line for each object that `plan` changes, and then its warnings.
 pub fn show_changes(plan: &StackPlan, output: &mut Output) -> Result<(), CliError> {
+    for network in &plan.networks {
+        let verb = if network.attachable.is_some() {
+            "Updating"
+        } else {
+            "Creating"
+        };
+        output.line(&format!("{verb} network {}", network.name))?;
+    }
     for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
         for content in contents.iter().filter(|it| it.is_new) {
             output.line(&format!("Creating {kind} {}", content.version))?;
@@ -78,12 +89,12 @@ pub fn detach(stack: &str, plan: &StackPlan, output: &mut Output) -> Result<(), 
     ))?)
 }
 
-/// Waits for the revision of `plan`, the tasks of the `pruned` services and the spare copies of the images, and prints the
-/// verdict. Fails unless the revision runs or is held as a canary, and also after Ctrl-C.
+/// Waits for the revision of `plan`, the tasks of those `deployed` services that it prunes, and the spare copies of the
+/// images, and prints the verdict. Fails unless the revision runs or is held as a canary, and also after Ctrl-C.
 pub async fn wait(
     stack: &str,
     plan: &StackPlan,
-    pruned: &[Service],
+    deployed: &[Service],
     quiet: bool,
     client: &Client,
     output: &mut Output,
@@ -94,11 +105,17 @@ pub async fn wait(
             plan.revision
         ))
     };
+    let is_pruned = |it: &&Service| plan.removed.contains(&format!("service {}", it.spec.name));
+    let pruned: Vec<_> = deployed
+        .iter()
+        .filter(is_pruned)
+        .map(|it| it.id.clone())
+        .collect();
     let settled = async {
         let status = follow(stack, plan.revision, quiet, client, output).await?;
         if status.as_ref().is_some_and(|it| it.state != RolloutState::Failed) {
             if !pruned.is_empty() {
-                wait_for_tasks(pruned, client).await?;
+                wait_for_tasks(&pruned, client).await?;
             }
             wait_converged(client, output).await?;
             if let Err(error) = wait_for_spare_copies(stack, quiet, client, output).await {
@@ -117,7 +134,11 @@ pub async fn wait(
     if status.state == RolloutState::Failed {
         return Err(failure(stack, plan.revision, &status, client, output).await);
     }
-    for service in status.services.iter().filter(|it| it.reason.is_some()) {
+    let is_remarkable = |it: &&Rollout| {
+        it.reason
+            .is_some_and(|reason| reason != RolloutReason::JobComplete)
+    };
+    for service in status.services.iter().filter(is_remarkable) {
         let is_changed = plan
             .services
             .iter()
@@ -188,6 +209,7 @@ async fn follow(
 ) -> Result<Option<StackStatus>, CliError> {
     let mut screen = (output.interactive && !quiet).then(Screen::default);
     let mut printed = BTreeSet::new();
+    let mut first_seen = BTreeMap::new();
     let mut warnings = BTreeSet::new();
     let ended = watch_until(
         client,
@@ -200,6 +222,11 @@ async fn follow(
             let unsettled = status.services.iter().filter(|it| !is_settled(it.state));
             let lines: Vec<_> = unsettled
                 .flat_map(|it| progress_lines(it, screen.is_some()))
+                .filter(|it| {
+                    let since = *first_seen.entry(it.text.clone()).or_insert_with(Instant::now);
+                    !it.is_routine || since.elapsed() >= ROUTINE_TIME
+                })
+                .map(|it| it.text)
                 .collect();
             match &mut screen {
                 Some(screen) => screen.show(lines),
@@ -225,25 +252,42 @@ fn is_settled(state: RolloutState) -> bool {
     !matches!(state, RolloutState::InProgress | RolloutState::Monitoring)
 }
 
-fn progress_lines(rollout: &Rollout, with_counts: bool) -> Vec<String> {
-    let errors: BTreeSet<_> = rollout
-        .replicas
+/// A line about what a service waits for.
+struct ProgressLine {
+    text: String,
+    /// Whether a good release has such a line too, so that it matters only if it lasts.
+    is_routine: bool,
+}
+
+fn progress_lines(rollout: &Rollout, with_counts: bool) -> Vec<ProgressLine> {
+    let failing = rollout.replicas.iter().filter(|it| !it.error.is_empty());
+    let errors = failing.map(|it| {
+        if it.is_downloading && !with_counts {
+            // Each new count of bytes would be another line.
+            ("downloading the image", true)
+        } else {
+            // The health checks of a task fail until its program has started.
+            (it.error.as_str(), it.state == "starting")
+        }
+    });
+    let errors: BTreeSet<_> = errors.collect();
+    let counts = rollout
+        .progress
         .iter()
-        .map(|it| &it.error)
-        .filter(|it| !it.is_empty())
-        .collect();
+        .filter(|_| with_counts)
+        .map(|line| (line.as_str(), false));
     let notes = rollout
         .notes
         .iter()
         .filter(|_| rollout.state == RolloutState::InProgress);
-    let lines = rollout
-        .progress
-        .iter()
-        .filter(|_| with_counts)
+    let lines = counts
         .chain(errors)
-        .chain(notes);
+        .chain(notes.map(|line| (line.as_str(), true)));
     lines
-        .map(|line| format!("{}: {}", rollout.service, printable(line)))
+        .map(|(line, is_routine)| ProgressLine {
+            text: format!("{}: {}", rollout.service, printable(line)),
+            is_routine,
+        })
         .collect()
 }
 
@@ -265,15 +309,31 @@ async fn failure(
     for service in status
         .services
         .iter()
-        .filter(|it| !status.is_rolled_back || it.state == RolloutState::Failed)
+        .filter(|it| (!status.is_rolled_back && status.retreat.is_none()) || it.state == RolloutState::Failed)
     {
         output.note(&format!("  {}", describe_revisions(service)));
+    }
+    if let Some(retreat) = &status.retreat {
+        for (name, why) in &retreat.stays {
+            output.note(&format!("  {name} keeps revision {revision}, because {why}"));
+        }
+        for name in &retreat.ran {
+            output.note(&format!(
+                "  {name} has already run with revision {revision}, and its work is not undone"
+            ));
+        }
     }
     let next = match status.revisions.last().map(|it| (it.restores, it.parent)) {
         Some((_, Some(parent))) if status.is_rolled_back => {
             return CliError::Failed(format!(
                 "Revision {revision} of stack {stack} has failed, and the stack is back at revision {parent}. Fix the \
                  cause and deploy again."
+            ));
+        }
+        Some((_, Some(parent))) if status.retreat.is_some() => {
+            return CliError::Failed(format!(
+                "Revision {revision} of stack {stack} has failed, and the other services are back at revision {parent}. \
+                 Fix the cause and deploy again, or return all with `meshctl stack rollback --prune {stack}`."
             ));
         }
         // A rollback keeps a route's authentication.

@@ -1,22 +1,23 @@
-//! Compares Compose files with the cluster, for `stack deploy` and `stack diff`. Nothing here changes the cluster.
+//! Turns Compose files into the request for a stack, which the server plans. Nothing here changes the cluster.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
 use mesh_api::engine::content::Base64;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::{Service, ServiceSpec};
-use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
-use mesh_api::mesh::{ImageLookup, StackOptions, StackPlan, StackProblem, StackRequest, StackStatus};
-use mesh_compose::{Build, Compose, Dialect, IMAGE_LABEL, ImageName, ResolveImage, Stack};
+use mesh_api::engine::service::Service;
+use mesh_api::mesh::{
+    ImageLookup, StackDialect, StackOptions, StackPlan, StackProblem, StackRequest, StackStatus,
+};
+use mesh_compose::{Compose, Dialect, ResolveImage, Stack};
 
 use super::build::{BuiltImage, Tool, build_images};
 use super::directories::{self, Fill};
-use super::files::{FileFlags, warn};
+use super::files::FileFlags;
 use super::name::{stack_name, stack_path, with_stack};
-use super::networks::{check_external, check_unchanged};
-use super::project::{self, Project};
+use super::networks::check_external;
+use super::notices::Notices;
+use super::project::{Project, Purpose};
 use crate::client::{Client, ImageOptions};
 use crate::error::CliError;
 use crate::output::Output;
@@ -47,6 +48,9 @@ pub struct StackFlags {
     /// The program that builds the images [default: docker if a Docker Engine is running, and otherwise buildah]
     #[arg(long, value_name = "PROGRAM", requires = "build")]
     builder: Option<Tool>,
+    /// Deploy the images that this other stack runs, instead of building them or looking their tags up again
+    #[arg(long, value_name = "STACK", value_parser = stack_name, conflicts_with = "build")]
+    images_from: Option<String>,
     /// When to resolve image names to digests, for services that set no pull policy
     #[arg(long, value_name = "WHEN", default_value = "always")]
     resolve_image: ResolveFlag,
@@ -69,45 +73,40 @@ enum ResolveFlag {
     Never,
 }
 
-/// The desired state of a stack from its Compose files, and the stack's currently deployed services.
+/// The desired state of a stack from its Compose files.
 pub struct Deployment {
     pub name: String,
     compose: Compose,
-    /// The desired stack, without the networks that already exist.
     pub stack: Stack,
-    /// The deployed services that the Compose files still define, keyed by name.
-    existing: BTreeMap<String, Service>,
-    /// The services that `--prune` removes.
-    pub pruned: Vec<Service>,
-    /// The new value of `attachable` for each existing network in which it changes, by name.
-    pub attachable: BTreeMap<String, bool>,
+    /// The stack's services before the deployment.
+    pub deployed: Vec<Service>,
     /// The images that `--build` has produced. They have not been sent to the cluster.
     pub images: Vec<BuiltImage>,
     /// The status of the stack before the deployment.
     pub status: StackStatus,
-    /// The settings for each service's image, by service name.
-    lookups: BTreeMap<String, ImageLookup>,
-    commit: String,
+    pub notices: Notices,
+    pub request: StackRequest,
 }
 
 impl Deployment {
-    /// Reads the Compose files and the stack's existing objects, builds images and prints warnings. Fails if a file is
-    /// invalid, a build fails, an external network is missing, or an existing network has other settings.
-    pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
-        let Project {
-            name,
-            compose,
-            mut context,
-        } = Project::read(&flags.files, flags.stack.as_deref(), client, output).await?;
-        let status: StackStatus = client.http().get(&stack_path(&name)).await?;
-        let commit = git_commit(&context.base_dir).await.unwrap_or_default();
+    /// Reads the Compose files, builds images and prints warnings. Fails if a file is invalid, a build fails or an
+    /// external network is missing.
+    pub async fn read(
+        flags: &StackFlags,
+        purpose: Purpose<'_>,
+        client: &Client,
+        output: &mut Output,
+    ) -> Result<Self, CliError> {
+        let project = Project::read(&flags.files, flags.stack.as_deref(), purpose, client, output).await?;
+        let commit = git_commit(&project.context.base_dir).await.unwrap_or_default();
         // Build first, because the cluster may change during a long build.
         let images = if flags.build {
+            let builds = project.compose.builds(&project.name, &project.context)?;
             build_images(
-                &compose.builds(&name, &context)?,
+                &builds,
                 flags.builder,
                 flags.quiet,
-                status.is_deployer,
+                project.status.is_deployer,
                 client,
                 output,
             )
@@ -115,15 +114,49 @@ impl Deployment {
         } else {
             Vec::new()
         };
-        let filters = with_stack(Filters::default(), &name);
-        let services = client.services(&filters).await?;
+        let mut deployment = Self::convert(project, client, output).await?;
+        let default = match flags.resolve_image {
+            ResolveFlag::Always => ResolveImage::Always,
+            ResolveFlag::Changed => ResolveImage::Changed,
+            ResolveFlag::Never => ResolveImage::Never,
+        };
+        deployment.add_lookups(default, flags.with_registry_auth)?;
+        let request = &mut deployment.request;
+        for spec in &mut request.services {
+            for image in &images {
+                image.apply(spec);
+            }
+        }
+        request.commit = commit;
+        request.images_from.clone_from(&flags.images_from);
+        request.options = StackOptions {
+            prune: flags.prune,
+            confirm_opening: flags.confirm_opening,
+        };
+        // This is not a notice about the files: a user who forgets the flag would believe that the new code runs.
+        if !flags.build && flags.images_from.is_none() && !deployment.stack.built_images.is_empty() {
+            output.note("warning: the `build` sections are ignored; to build the images, add --build");
+        }
+        Ok(Self { images, ..deployment })
+    }
+
+    /// Converts the files of `project` into a request, without the settings of the command's flags.
+    pub async fn convert(project: Project, client: &Client, output: &mut Output) -> Result<Self, CliError> {
+        let Project {
+            name,
+            compose,
+            mut context,
+            status,
+            mut notices,
+        } = project;
+        let deployed = client.services(&with_stack(Filters::default(), &name)).await?;
         let container = |it: &Service| {
             Some((
                 it.spec.name.clone(),
                 it.spec.task_template.container_spec.clone()?,
             ))
         };
-        context.deployed.containers = services.iter().filter_map(container).collect();
+        context.deployed.containers = deployed.iter().filter_map(container).collect();
         if status.is_deployer {
             let mounts = context.deployed.containers.values().flat_map(|it| &it.mounts);
             context.deployed.volumes = mounts.map(|it| it.source.clone()).collect();
@@ -140,158 +173,65 @@ impl Deployment {
                 }
             }
         }
-        let mut stack = compose.stack(&name, &context)?;
-        stack
-            .services
-            .iter_mut()
-            .for_each(|spec| project::record(compose.dialect, spec));
-        warn(&stack.warnings, output);
-        directories::limit_host_path_creation(&mut stack, &context.deployed);
-        if compose.dialect == Dialect::Compose || !compose.declares_version_3 {
-            directories::reuse_anonymous_volumes(&mut stack);
-        }
-        let (mut existing, mut pruned) = (BTreeMap::new(), Vec::new());
-        for service in services {
-            if let Some(spec) = stack
-                .services
-                .iter_mut()
-                .find(|spec| spec.name == service.spec.name)
-            {
-                // A change of the dialect or version must not leave the data in anonymous volumes behind.
-                if let Some((key, value)) = service.spec.labels.get_key_value(REUSE_ANONYMOUS_VOLUMES) {
-                    spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
-                }
-                existing.insert(spec.name.clone(), service);
-            } else if flags.prune {
-                pruned.push(service);
-            }
-        }
+        let stack = compose.stack(&name, &context)?;
+        notices.warn(&stack.warnings, output);
         check_external(&stack.external_networks, client).await?;
-        let mut attachable = BTreeMap::new();
-        for current in client.networks(&filters).await? {
-            for wanted in stack
-                .networks
-                .extract_if(.., |wanted| wanted.name == current.name)
-            {
-                check_unchanged(&wanted, &current, output)?;
-                if wanted.attachable != current.attachable {
-                    attachable.insert(wanted.name, wanted.attachable);
-                }
-            }
-        }
-        let mut deployment = Self {
+        let request = StackRequest {
+            networks: stack.networks.clone(),
+            shared_volumes: directories::shared(&stack).map(str::to_owned).collect(),
+            declares_version_3: compose.declares_version_3,
+            dialect: Some(match compose.dialect {
+                Dialect::Compose => StackDialect::Compose,
+                Dialect::Swarm => StackDialect::Swarm,
+            }),
+            secrets: stack.secrets.clone(),
+            configs: stack.configs.clone(),
+            services: stack.services.clone(),
+            facts: stack.facts.clone(),
+            ..StackRequest::default()
+        };
+        Ok(Self {
             name,
             compose,
             stack,
-            existing,
-            pruned,
-            attachable,
-            images,
+            deployed,
+            images: Vec::new(),
             status,
-            commit,
-            lookups: BTreeMap::new(),
-        };
-        deployment.choose_images(flags, output)?;
-        Ok(deployment)
+            notices,
+            request,
+        })
     }
 
-    /// Gives each service its built image, its current image, or a name that the plan resolves. Fails if an image
-    /// can come only from a build, and `--build` is not set.
-    fn choose_images(&mut self, flags: &StackFlags, output: &mut Output) -> Result<(), CliError> {
-        let default = match flags.resolve_image {
-            ResolveFlag::Always => ResolveImage::Always,
-            ResolveFlag::Changed => ResolveImage::Changed,
-            ResolveFlag::Never => ResolveImage::Never,
-        };
-        for spec in &mut self.stack.services {
-            let mut resolve = self
-                .stack
-                .pull_policies
-                .get(&spec.name)
-                .copied()
-                .unwrap_or(default);
-            let current = self.existing.get(&spec.name).map(|it| &it.spec);
-            let current = current.filter(|it| it.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL));
-            let name = Build::with_tag(image(spec));
-            let origin = self.stack.built_images.get(&name);
-            let deployed = self.existing.values().chain(&self.pruned);
-            let current = current.or_else(|| origin.and_then(|_| user_of_build(&name, deployed)));
-            if let Some(origin) = origin {
-                if flags.build {
-                    self.images.iter().for_each(|image| image.apply(spec));
-                } else if let Some(current) = current {
-                    let platforms = current
-                        .task_template
-                        .placement
-                        .iter()
-                        .flat_map(|it| it.platforms.clone());
-                    spec.task_template.placement.get_or_insert_default().platforms = platforms.collect();
-                    // A registry may have an unrelated image under a generated name. After a rollback, the tag of a
-                    // built image still names the failed release.
-                    let was_built = current.image().contains('@') && !self.status.revisions.is_empty();
-                    if *origin == ImageName::Generated
-                        || (was_built && !self.stack.pull_policies.contains_key(&spec.name))
-                    {
-                        output.note(&if current.name == spec.name {
-                            format!("Service {} keeps its built image", spec.name)
-                        } else {
-                            format!("Service {} gets the built image of {}", spec.name, current.name)
-                        });
-                        resolve = ResolveImage::Never;
-                    }
-                } else if *origin == ImageName::Generated {
-                    return Err(CliError::Failed(format!(
-                        "service {} has no image yet; add --build, or set `image`",
-                        spec.name
-                    )));
-                }
-            }
-            if let Some(current) = current.and_then(|it| it.task_template.container_spec.as_ref())
-                && resolve != ResolveImage::Always
-                && !image(spec).contains('@')
-            {
-                image(spec).clone_from(&current.image);
-            }
-            let login = ImageOptions::new(spec, flags.with_registry_auth, false)?.login;
+    /// Adds each service's pull policy, or else `default`, to the request. With `sends_login`, also adds the user's
+    /// registry credentials, and fails if they cannot be read.
+    pub fn add_lookups(&mut self, default: ResolveImage, sends_login: bool) -> Result<(), CliError> {
+        for spec in &self.stack.services {
+            let policy = self.stack.pull_policies.get(&spec.name).copied();
+            let resolve = policy.unwrap_or(default);
+            let login = ImageOptions::new(spec, sends_login, false)?.login;
             let lookup = ImageLookup {
                 resolve: resolve != ResolveImage::Never,
                 refresh: resolve == ResolveImage::Always,
                 assume_available: default == ResolveImage::Never,
                 registry_auth: login.map(|login| Base64(login.to_header())),
-                prefer_registry: self.stack.pull_policies.get(&spec.name) == Some(&ResolveImage::Always),
+                prefer_registry: policy == Some(ResolveImage::Always),
                 planned_digest: None,
             };
-            self.lookups.insert(spec.name.clone(), lookup);
-        }
-        if !flags.build && !self.stack.built_images.is_empty() {
-            output.note("warning: the `build` sections are ignored; to build the images, add --build");
+            self.request.images.insert(spec.name.clone(), lookup);
+            self.request
+                .facts
+                .entry(spec.name.clone())
+                .or_default()
+                .has_pull_policy = policy.is_some();
         }
         Ok(())
     }
 
-    pub fn request(&self, flags: &StackFlags) -> StackRequest {
-        StackRequest {
-            networks: self.stack.networks.clone(),
-            attachable: self.attachable.clone(),
-            shared_volumes: directories::shared(&self.stack).map(str::to_owned).collect(),
-            declares_version_3: self.compose.declares_version_3,
-            commit: self.commit.clone(),
-            options: StackOptions {
-                prune: flags.prune,
-                confirm_opening: flags.confirm_opening,
-            },
-            secrets: self.stack.secrets.clone(),
-            configs: self.stack.configs.clone(),
-            services: self.stack.services.clone(),
-            images: self.lookups.clone(),
-        }
-    }
-
     /// Requests a dry run from the daemon. Fails if it would reject an object, with the object's place in the files.
-    pub async fn plan(&self, request: &StackRequest, client: &Client) -> Result<StackPlan, CliError> {
+    pub async fn plan(&self, client: &Client) -> Result<StackPlan, CliError> {
         let plan: StackPlan = match client
             .http()
-            .post(&format!("{}/plan", stack_path(&self.name)), request)
+            .post(&format!("{}/plan", stack_path(&self.name)), &self.request)
             .await
         {
             Err(CliError::Daemon {
@@ -331,24 +271,6 @@ impl Deployment {
     }
 }
 
-/// Returns one of the `deployed` services that runs a build of the image `name`. Prefers a service that is not a job,
-/// because a rollback leaves jobs at the newer build.
-fn user_of_build<'a>(name: &str, deployed: impl Iterator<Item = &'a Service>) -> Option<&'a ServiceSpec> {
-    let is_user = |spec: &&ServiceSpec| {
-        spec.image().contains('@')
-            && spec
-                .labels
-                .get(IMAGE_LABEL)
-                .is_some_and(|it| Build::with_tag(it) == name)
-    };
-    let is_job = |spec: &&ServiceSpec| {
-        spec.mode
-            .as_ref()
-            .is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some())
-    };
-    deployed.map(|it| &it.spec).filter(is_user).min_by_key(is_job)
-}
-
 /// Returns the commit that is checked out in `dir`, followed by `-dirty` if tracked files have changed.
 async fn git_commit(dir: &Path) -> Option<String> {
     let arguments = "-c core.fsmonitor=false describe --always --dirty --abbrev=12 --exclude=*".split(' ');
@@ -361,8 +283,4 @@ async fn git_commit(dir: &Path) -> Option<String> {
     ran.status
         .success()
         .then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
-}
-
-fn image(spec: &mut ServiceSpec) -> &mut String {
-    &mut spec.task_template.container_spec.get_or_insert_default().image
 }

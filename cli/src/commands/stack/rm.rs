@@ -1,28 +1,43 @@
 //! The `meshctl stack rm` command.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::Args;
-use mesh_api::engine::filter::Filters;
-use mesh_api::engine::service::Service;
-use mesh_api::mesh::{Object, WatchEvent};
+use mesh_api::mesh::{Object, StackRemoval, WatchEvent};
+use tokio::time::{Instant, sleep};
 
-use super::name::{NameFlags, stack_name, with_stack};
-use crate::client::{Client, ContentKind};
+use super::name::{stack_name, stack_path};
+use super::project::read_status;
+use crate::client::Client;
 use crate::commands::service::rm::check_remaining_routes;
+use crate::commands::volume::locations::{copies, nodes_of};
+use crate::commands::volume::rm::remove_copies;
 use crate::error::CliError;
 use crate::output::Output;
+use crate::prompt;
 use crate::watch::watch_until;
+
+/// Maximum time for a node to release a volume whose tasks have ended.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `meshctl stack rm`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  meshctl stack rm shop\n  meshctl stack rm --detach=false shop blog")]
+#[command(
+    after_help = "For seven days, `meshctl stack rollback` brings a removed stack back.\
+                  \n\nExamples:\n  meshctl stack rm shop\n  meshctl stack rm --detach=false shop blog\n  meshctl stack rm --volumes staging"
+)]
 pub struct RmArgs {
-    /// Names of stacks [default: as for `stack deploy`]
-    #[arg(id = "stack", value_name = "STACK", value_parser = stack_name)]
+    /// Names of stacks
+    #[arg(value_name = "STACK", value_parser = stack_name, required = true)]
     stacks: Vec<String>,
-    #[command(flatten)]
-    name: NameFlags,
+    /// Also delete the stack's volumes on all nodes, its variables and its history, after asking
+    #[arg(short, long)]
+    volumes: bool,
+    /// With --volumes, do not ask
+    #[arg(short, long, requires = "volumes")]
+    force: bool,
     /// Do not wait for stack removal [default: true]
     #[arg(
         short,
@@ -38,25 +53,38 @@ pub struct RmArgs {
     detach: bool,
 }
 
-/// Removes the services, secrets, configs and networks of each stack. If the daemon rejects a removal, prints the
-/// error, continues and fails at the end.
+/// Removes each stack in one transaction. If one of its objects has to stay, says why, continues and fails at the end.
 pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut failed = false;
-    let found = args.stacks.is_empty().then(|| args.name.find()).transpose()?;
-    for stack in args.stacks.iter().chain(&found) {
-        let filters = with_stack(Filters::default(), stack);
-        let services = client.services(&filters).await?;
-        let outcome = remove_services(&services, client, output).await?;
-        let outcome = outcome.and(remove_others(&filters, client, output).await?);
-        match outcome {
-            RemovalOutcome::Nothing => output.note(&format!("Nothing found in stack: {stack}")),
-            RemovalOutcome::Removed if args.detach => {}
-            RemovalOutcome::Removed => wait_for_tasks(&services, client).await?,
-            RemovalOutcome::Failed => {
-                output.note(&format!("failed to remove some resources from stack: {stack}"));
-                failed = true;
-            }
+    for stack in &args.stacks {
+        read_status(stack, client).await?;
+        let path = format!("{}?dropHistory={}", stack_path(stack), args.volumes);
+        let volumes = if args.volumes {
+            confirm_volumes(stack, &path, args.force, client, output).await?
+        } else {
+            Vec::new()
+        };
+        let done: StackRemoval = client.http().delete(&path).await?;
+        for object in &done.removed {
+            output.line(&format!("Removing {object}"))?;
         }
+        for failure in &done.failures {
+            output.note(failure);
+        }
+        if !done.failures.is_empty() {
+            output.note(&format!("failed to remove some resources from stack: {stack}"));
+            failed = true;
+        } else if done.is_unchanged && volumes.is_empty() {
+            output.note(&format!("Nothing found in stack: {stack}"));
+        } else if done.keeps_history {
+            output.note(&format!(
+                "For seven days, `meshctl stack rollback {stack}` brings the stack back."
+            ));
+        }
+        if args.volumes || !args.detach {
+            wait_for_tasks(&done.service_ids, client).await?;
+        }
+        remove_volumes(&volumes, client, output).await?;
     }
     check_remaining_routes(client, output).await;
     if failed {
@@ -66,98 +94,73 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
     }
 }
 
-/// The result of removing a group of stack objects. When results are combined, `Failed` overrides `Removed`, which
-/// overrides `Nothing`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum RemovalOutcome {
-    /// There were no objects to remove.
-    Nothing,
-    /// All objects were removed.
-    Removed,
-    /// At least one object could not be removed.
-    Failed,
-}
-
-impl RemovalOutcome {
-    fn and(self, other: Self) -> Self {
-        self.max(other)
-    }
-
-    /// Prints `Removing KIND NAME` and awaits `removal`. `self` is the outcome of the earlier removals. Returns the
-    /// combined outcome of those removals and this one.
-    ///
-    /// Fails if the output cannot be written or the connection to the daemon fails. Any other error is printed and
-    /// results in `Failed`.
-    async fn remove(
-        self,
-        kind: &str,
-        name: &str,
-        removal: impl Future<Output = Result<(), CliError>>,
-        output: &mut Output,
-    ) -> Result<Self, CliError> {
-        output.line(&format!("Removing {kind} {name}"))?;
-        match removal.await {
-            Ok(()) => Ok(self.and(Self::Removed)),
-            Err(error @ (CliError::Unreachable { .. } | CliError::ConnectionLost { .. })) => Err(error),
-            Err(error) => {
-                output.note(&format!("Failed to remove {kind} {name}: {error}"));
-                Ok(Self::Failed)
-            }
-        }
-    }
-}
-
-/// Removes services in name order.
-async fn remove_services(
-    services: &[Service],
+/// Lists what the removal at `path` deletes for good, and returns the volumes. Fails unless the user agrees or
+/// `is_forced`, and if a node with a copy does not respond.
+async fn confirm_volumes(
+    stack: &str,
+    path: &str,
+    is_forced: bool,
     client: &Client,
     output: &mut Output,
-) -> Result<RemovalOutcome, CliError> {
-    let mut outcome = RemovalOutcome::Nothing;
-    let mut services: Vec<_> = services
+) -> Result<Vec<String>, CliError> {
+    let plan: StackRemoval = client.http().delete(&format!("{path}&dryRun=1")).await?;
+    let listed = copies(client).await?.volumes;
+    let mut volumes = plan.volumes;
+    volumes.retain(|name| !nodes_of(name, &listed).is_empty());
+    if let Some(copy) = listed
         .iter()
-        .map(|service| (&service.spec.name, &service.id))
-        .collect();
-    services.sort();
-    for (name, id) in services {
-        outcome = outcome
-            .remove("service", name, client.remove_service(id), output)
-            .await?;
+        .find(|it| it.status == "unreachable" && volumes.contains(&it.name))
+    {
+        return Err(CliError::Failed(format!(
+            "node {} has volume {} and does not respond; nothing was removed",
+            copy.node, copy.name
+        )));
     }
-    Ok(outcome)
+    if plan.is_unchanged && volumes.is_empty() {
+        return Ok(volumes);
+    }
+    let rest = if volumes.is_empty() {
+        " and its variables."
+    } else {
+        ", its variables and its data:"
+    };
+    output.note(&format!("This deletes stack {stack} with its history{rest}"));
+    for name in &volumes {
+        output.note(&format!(
+            "  volume {name} on {}",
+            nodes_of(name, &listed).join(", ")
+        ));
+    }
+    if is_forced || prompt::confirm("Only a backup can bring the data back.", output)? {
+        Ok(volumes)
+    } else {
+        Err(CliError::Failed(
+            "nothing was removed; to remove the stack without being asked, add --force".to_owned(),
+        ))
+    }
 }
 
-/// Removes the secrets, configs and networks that match `filters`. The services that use them must be removed first.
-async fn remove_others(
-    filters: &Filters,
-    client: &Client,
-    output: &mut Output,
-) -> Result<RemovalOutcome, CliError> {
-    let mut outcome = RemovalOutcome::Nothing;
-    for kind in [ContentKind::Secret, ContentKind::Config] {
-        for content in client.contents(kind, filters).await? {
-            let removal = client.remove_content(kind, &content.id);
-            outcome = outcome
-                .remove(kind.name(), &content.spec.name, removal, output)
-                .await?;
+async fn remove_volumes(names: &[String], client: &Client, output: &mut Output) -> Result<(), CliError> {
+    for (at, name) in names.iter().enumerate() {
+        output.line(&format!("Removing volume {name}"))?;
+        // A node removes a task's container shortly after it has reported the task's end.
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while let Err(error) = remove_copies(name, &copies(client).await?.volumes, true, client).await {
+            if Instant::now() >= deadline {
+                let rest = names[at..].join(" ");
+                return Err(CliError::Failed(format!(
+                    "{error}; try again with `meshctl volume rm --cluster {rest}`"
+                )));
+            }
+            sleep(RELEASE_POLL_INTERVAL).await;
         }
     }
-    for network in client.networks(filters).await? {
-        outcome = outcome
-            .remove(
-                "network",
-                &network.name,
-                client.remove_network(&network.id),
-                output,
-            )
-            .await?;
-    }
-    Ok(outcome)
+    Ok(())
 }
 
-/// Waits until all tasks of `services` have ended. The caller has already removed these services.
-pub async fn wait_for_tasks(services: &[Service], client: &Client) -> Result<(), CliError> {
-    let services: BTreeSet<&str> = services.iter().map(|service| service.id.as_str()).collect();
+/// Waits until all tasks of the `services` with these IDs have ended. The caller has removed or stopped the services.
+pub async fn wait_for_tasks(services: &[String], client: &Client) -> Result<(), CliError> {
+    let services = services.iter().map(String::as_str).collect();
     let mut tasks = ActiveTasks {
         services,
         tasks: BTreeSet::new(),

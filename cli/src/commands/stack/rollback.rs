@@ -6,7 +6,8 @@ use mesh_api::mesh::{StackOptions, StackPlan};
 
 use super::name::{StackName, stack_path, with_stack};
 use super::outcome;
-use super::traffic::{confirm, find_blocked};
+use super::project::read_status;
+use super::traffic::confirm;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -15,7 +16,8 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Deploys an earlier revision again. Each further rollback goes further back. Volume data, secrets and \
-                        restrictions of access stay as they are, and no job runs again.\
+                        restrictions of access stay as they are, and no job runs again. A stack that was removed in the last \
+                        seven days comes back.\
                         \n\nExamples:\n  meshctl stack rollback shop\n  meshctl stack rollback --to 3 shop"
 )]
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
@@ -58,13 +60,12 @@ pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> R
         prune: args.prune,
         confirm_opening: args.confirm_opening,
     };
-    let mut pruned = Vec::new();
+    let mut deployed = Vec::new();
     if args.prune {
+        read_status(&name, client).await?;
         let plan: StackPlan = client.http().post(&format!("{path}&dryRun=1"), &options).await?;
-        pruned = client.services(&with_stack(Filters::default(), &name)).await?;
-        pruned.retain(|old| plan.services.iter().all(|it| it.spec.name != old.spec.name));
-        let blocked = find_blocked(&plan, &pruned, client, output).await;
-        confirm(blocked, args.confirm_blocking, "omit --prune", output)?;
+        confirm(&plan, args.confirm_blocking, "omit --prune", output)?;
+        deployed = client.services(&with_stack(Filters::default(), &name)).await?;
     }
     let done: StackPlan = client.http().post(&path, &options).await?;
     done.restores
@@ -74,5 +75,5 @@ pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> R
     if args.detach {
         return outcome::detach(&name, &done, output);
     }
-    outcome::wait(&name, &done, &pruned, args.quiet, client, output).await
+    outcome::wait(&name, &done, &deployed, args.quiet, client, output).await
 }

@@ -78,7 +78,7 @@ async fn remove_own_copy(name: &str, force: bool, client: &Client) -> Result<(),
 }
 
 /// Removes the `selected` copies of the volume `name`. Removes none if one of them is known to be in use or unreachable.
-async fn remove_copies(
+pub async fn remove_copies(
     name: &str,
     selected: &[ClusterVolume],
     force: bool,

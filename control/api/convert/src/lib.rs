@@ -38,6 +38,7 @@ pub mod rollout;
 pub mod service;
 pub mod service_status;
 mod spelling;
+pub mod stack;
 pub mod standalone;
 pub mod task;
 pub mod tls;

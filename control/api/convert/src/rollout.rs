@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 
 use mesh_api::mesh::{
-    ReplicaProgress, Rollout as WireRollout, RolloutReason, RolloutState, StackRevision, StackStatus,
+    ReplicaProgress, Rollout as WireRollout, RolloutReason, RolloutState, StackRetreat, StackRevision,
+    StackStatus,
 };
+use mesh_core::command::stack::is_stopped;
 use mesh_core::features::data;
 use mesh_core::status;
 use mesh_core::status::condition::{probably_serves, serves};
 use mesh_core::status::rollout::{Completion, FAILURES_MAX, Failure, Observer, Replicas, Rollout, State};
 use mesh_core::store::Store;
 use mesh_model::label::START_GRACE;
-use mesh_model::object::{Revision, Service, TaskState, UpdateState};
+use mesh_model::object::TaskCause;
+use mesh_model::object::{Retreat, Revision, Service, TaskState, UpdateState};
 use mesh_model::spec::{ServiceMode, ServiceSpec};
 use mesh_model::time::Timestamp;
 use mesh_status::service::addresses;
@@ -128,6 +131,9 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
             Reason::NoEligibleNode,
             "verify: No node is eligible to run the service".to_owned(),
         ),
+        State::Complete(Completion::Scheduled) if service.runs_on_update() => {
+            (Reason::JobComplete, "job restored, and not run again".to_owned())
+        }
         State::Complete(Completion::Scheduled) => {
             let next = service
                 .schedule
@@ -190,6 +196,10 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
             )
         }
         State::Failed(Failure::Run(_)) => (Reason::RunFailed, "the run failed".to_owned()),
+        State::Failed(Failure::Retreated(retreat)) => match retreat.task {
+            Some(task) => (Reason::TaskFailed, format!("task {task} has failed")),
+            None => (Reason::RolledBack, "the service has failed".to_owned()),
+        },
         State::Failed(Failure::Superseded) => (
             Reason::Superseded,
             format!("a later change has replaced this one; see `meshctl service ps {name}`"),
@@ -331,6 +341,7 @@ fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
                 label,
                 state: task.status.state.to_string(),
                 error,
+                is_downloading: task.status.cause == Some(TaskCause::Downloading),
                 is_ready: it.current.is_some_and(|task| serves(store, task)),
             })
         });
@@ -339,8 +350,16 @@ fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
 
 /// Returns the history of `stack`, and the status of its current revision.
 pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestamp) -> StackStatus {
-    let Some(revision) = store.revisions(stack).next_back() else {
-        return StackStatus::default();
+    let known = StackStatus {
+        revisions: store.revisions(stack).map(|it| show_revision(it)).collect(),
+        is_stopped: store
+            .current_revision(stack)
+            .is_some_and(|it| is_stopped(store, it)),
+        cluster_version: Some(store.cluster_version()),
+        ..StackStatus::default()
+    };
+    let Some(revision) = store.current_revision(stack).filter(|it| it.removal.is_none()) else {
+        return known;
     };
     let status = observer.stack_rollout(store, revision, now);
     let services = status.members.iter().map(|it| {
@@ -362,7 +381,6 @@ pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestam
             .find(|it| it.state == state)
             .and_then(|it| it.reason),
         services,
-        revisions: store.revisions(stack).map(|it| show_revision(it)).collect(),
         addresses: status
             .members
             .iter()
@@ -370,7 +388,20 @@ pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestam
             .flat_map(|it| addresses(it, store))
             .collect(),
         is_rolled_back: status.is_back_at_parent(store, revision),
-        is_deployer: false,
+        retreat: revision.retreat.as_deref().map(show_retreat),
+        notices: revision.notices.clone(),
+        ..known
+    }
+}
+
+fn show_retreat(retreat: &Retreat) -> StackRetreat {
+    let stays = retreat.stays.iter();
+    StackRetreat {
+        culprit: retreat.culprit.to_string(),
+        stays: stays
+            .map(|(name, why)| (name.to_string(), why.to_string()))
+            .collect(),
+        ran: retreat.ran.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -387,6 +418,7 @@ fn show_revision(revision: &Revision) -> StackRevision {
         restores: revision.restores,
         parent: revision.parent,
         was_abandoned: revision.was_abandoned,
+        is_removal: revision.removal.is_some(),
         images: distinct(|spec| vec![&spec.task.container.image]),
         secret_names: distinct(|spec| {
             spec.task

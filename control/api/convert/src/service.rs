@@ -308,6 +308,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         schedule_status: service
             .schedule
             .as_ref()
+            .filter(|_| !service.runs_on_update())
             .map(|it| service_status::show_schedule(it).into()),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,

@@ -7,7 +7,6 @@ use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
 use mesh_core::status::condition::probably_serves;
 use mesh_core::store::Store;
 use mesh_model::route::Scheme;
-use mesh_model::spec::ServiceMode;
 use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Party};
 use serde::{Deserialize, Serialize};
 
@@ -326,7 +325,7 @@ impl EdgeOutcomes {
         let service = target
             .service()
             .and_then(|name| facts.store.service_by_name(name));
-        let is_stopped = service.is_some_and(|it| it.spec.mode == ServiceMode::Replicated { replicas: 0 });
+        let is_stopped = service.is_some_and(|it| it.spec.is_stopped());
         let cause = if is_stopped {
             format!("is scaled to 0, and {cause}")
         } else {

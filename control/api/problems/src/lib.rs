@@ -11,6 +11,7 @@
 //! `docs/reference/problems.md` describes each kind of problem for users.
 
 pub mod backups;
+pub mod blocked_traffic;
 mod cluster;
 mod data;
 pub mod edges;

@@ -9,6 +9,7 @@ use mesh_core::status::condition::{Assessment, End, probably_serves};
 use mesh_core::status::rollout::{Completion, Failure, Observer, State};
 use mesh_core::status::{Counts, Obstacle, Replica, ambiguous_names};
 use mesh_core::store::Store;
+use mesh_model::label::STOPPED;
 use mesh_model::label::{PROTOCOL, TRANSLATE_IPV6};
 use mesh_model::object::{
     CanaryStage, ContainerStatus, Health, LISTENING_MAX, ScheduleStatus, Service, TaskCause, UpdateState,
@@ -30,7 +31,7 @@ pub fn visible(store: &Store) -> impl Iterator<Item = &Service> {
     store
         .services()
         .map(AsRef::as_ref)
-        .filter(|it: &&Service| !it.spec.is_attachment())
+        .filter(|it: &&Service| !it.spec.is_attachment() && it.spec.one_off_of().is_none())
 }
 
 pub fn subject(service: &Service) -> Subject {
@@ -444,20 +445,25 @@ impl Check<'_> {
             return Vec::new();
         }
         let name = &self.service.spec.name;
+        let stopped_stack = self
+            .service
+            .spec
+            .stack()
+            .filter(|_| self.service.spec.labels.contains_key(STOPPED));
         let (severity, reason) = match self.service.spec.mode {
+            _ if stopped_stack.is_some() => (Advice, "is stopped"),
             ServiceMode::Replicated { replicas: 0 } => (Advice, "is scaled to 0"),
             _ => (Critical, "has no running task"),
+        };
+        let next = match stopped_stack {
+            Some(stack) => format!("meshctl stack start {stack}"),
+            None => format!("meshctl service ps --no-trunc {name}"),
         };
         // A service that is starting has no problem of its own, and so its routes have none either.
         let needs_cause = !matches!(self.state, State::Complete(_)) && severity > Advice;
         let finding = |route| {
             let cause = format!("responds with status 503, because service {name} {reason}");
-            let problem = Problem::new(
-                Kind::Route,
-                severity,
-                cause,
-                format!("meshctl service ps --no-trunc {name}"),
-            );
+            let problem = Problem::new(Kind::Route, severity, cause, next.clone());
             let finding = Finding::from(problem.of(SubjectKind::Route.named(route)));
             Finding {
                 needs_cause,

@@ -1,71 +1,62 @@
 //! Handlers that plan, deploy and roll back a stack. [`mesh_core::command::stack`] builds the transaction.
 
 pub mod images;
-
-use std::collections::BTreeMap;
+pub mod lifecycle;
+mod resolve;
+pub mod run;
+mod show;
+mod traffic;
+pub mod variables;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use axum::http::HeaderMap;
 use mesh_api::decode::STACK_VALUES_MAX;
-use mesh_api::engine::content::ContentSpec;
-use mesh_api::engine::service::ServiceSpec;
-use mesh_api::mesh::{
-    PlannedContent, PlannedService, ServiceEffect, StackOptions, StackPlan, StackProblem, StackRequest,
-};
-use mesh_convert::{content, network, service};
-use mesh_core::command::stack::{Deployment, Effect, Options, Plan, Problem, deployer};
-use mesh_core::command::{Refusal, create_network, set_attachable, share_volume};
-use mesh_core::status;
-use mesh_core::store::{ContentKind, Store, Transaction};
-use mesh_model::id::{ConfigKind, SecretKind};
-use mesh_model::object::Member;
-use mesh_model::secret::SecretString;
-use mesh_model::spec::{ServiceMode, ServiceSpec as Spec};
-use mesh_model::version::NeedsUpgrade;
+use mesh_api::mesh::{StackOptions, StackPlan, StackProblem, StackRequest};
+use mesh_convert::service;
+use mesh_core::command::Refusal;
+use mesh_core::command::stack::{Deployment, Effect, Options, Plan, Problem};
+use mesh_core::store::Store;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
-use mesh_runtime::images::Digest;
-use mesh_runtime::images::registries::Login;
+use mesh_shares::Owner;
 use tokio::sync::OnceCell;
 
-use crate::cluster::change::{check_own_certificates, commit};
+use self::resolve::Resolved;
+use self::show::{Purpose, show_plan};
+use crate::cluster::change::commit;
 use crate::cluster::{ClusterApi, audit};
 use crate::docker::DockerApi;
-use crate::docker::objects::image_pin::{self, Pinned, Resolutions};
-use crate::docker::objects::replica_volumes::{self, Evidence};
-use crate::docker::objects::services::{change_warnings, stored_login};
-use crate::docker::registries::parse_login;
+use crate::docker::objects::image_pin;
 use crate::error::ApiError;
-use crate::http::extract::{IsDeployer, Json, Params, Path};
-
-/// Maximum number of images that one request looks up at the same time.
-const LOOKUPS_MAX: usize = 16;
-/// Maximum number of services, networks, secrets and configs in one request.
-const OBJECTS_MAX: usize = 5000;
-/// Maximum length of a commit's description, in bytes.
-const COMMIT_MAX: usize = 80;
+use crate::http::extract::{DeployerStacks, IsDeployer, Json, Params, Path};
 
 /// Handles `POST /mesh/v1/stacks/{name}/plan`.
 ///
 /// Checks the `StackRequest` in the body, and returns the `StackPlan` of its deployment. Changes nothing.
+/// Also checks the change against the traffic that the nodes have observed.
 pub async fn plan(
     State(api): State<ClusterApi>,
     Path(stack): Path,
     role: IsDeployer,
+    own: DeployerStacks,
+    headers: HeaderMap,
     Json(request): Json<StackRequest, STACK_VALUES_MAX>,
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
-    let resolved = Resolved::new(&api, &store, options(stack, role, &request.options)?, request).await?;
-    Ok(JsonResponse(
-        match resolved.build_checked(&api, &store, false).await {
-            Ok((plan, _)) => plan,
-            Err(rejection) => StackPlan {
+    let options = options(stack, role, &request.options)?;
+    let mut resolved = Resolved::new(&api, &store, options, &own, request).await?;
+    let (mut shown, plan) = match resolved.build_checked(&api, &store, Purpose::Plan).await {
+        Ok(built) => built,
+        Err(rejection) => {
+            return Ok(JsonResponse(StackPlan {
                 problem: Some(rejection.problem),
                 ..StackPlan::default()
-            },
-        },
-    ))
+            }));
+        }
+    };
+    traffic::check(&api, &Owner::of(&headers), &store, &plan, &mut shown).await;
+    Ok(JsonResponse(shown))
 }
 
 /// Handles `POST /mesh/v1/stacks/{name}/deploy`.
@@ -77,38 +68,29 @@ pub async fn deploy(
     State(node): State<DockerApi>,
     Path(stack): Path,
     role: IsDeployer,
+    own: DeployerStacks,
     Json(request): Json<StackRequest, STACK_VALUES_MAX>,
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
     let replicated = api.cluster.manager()?;
     let store = replicated.read().await?;
-    let resolved = Resolved::new(&api, &store, options(stack, role, &request.options)?, request).await?;
-    let Options {
-        stack, is_deployer, ..
-    } = &resolved.options;
-    if *is_deployer {
-        for (wanted, image) in resolved.request.services.iter().zip(&resolved.images) {
-            let named = image
-                .pinned
-                .image
-                .as_deref()
-                .filter(|_| image.is_planned)
-                .unwrap_or(wanted.image());
-            let login = Login::from_stored(image.login.expose());
-            images::check_origin(&node, &store, stack, named, login).await?;
-        }
+    let options = options(stack.clone(), role, &request.options)?;
+    let is_deployer = options.is_deployer;
+    let mut resolved = Resolved::new(&api, &store, options, &own, request).await?;
+    if is_deployer {
+        resolved.check_origins(&node, &store, &own).await?;
     }
-    let build = |store: &Store| resolved.build(store).map_err(|it| it.error);
-    let bypass = "meshctl stack deploy --resolve-image never";
     let (_, planned) = resolved
-        .build_checked(&api, &store, true)
+        .build_checked(&api, &store, Purpose::Deploy)
         .await
         .map_err(|it| it.error)?;
+    let bypass = "meshctl stack deploy --resolve-image never";
     check_images(&api, &store, &planned, &resolved.unchecked_images, bypass).await?;
+    let build = |store: &Store| resolved.build(store, Purpose::Deploy).map_err(|it| it.error);
     let plan = commit(replicated.as_ref(), |store, _| {
         build(store).map(|(shown, plan)| (shown, plan.transaction))
     })
     .await?;
-    if *is_deployer && let Err(error) = images::prune(&node, stack, 0).await {
+    if is_deployer && let Err(error) = images::prune(&node, &stack, 0).await {
         tracing::warn!(%error, stack, "cannot remove the stack's old images");
     }
     Ok(JsonResponse(plan))
@@ -126,6 +108,7 @@ pub async fn rollback(
     State(api): State<ClusterApi>,
     Path(stack): Path,
     role: IsDeployer,
+    headers: HeaderMap,
     params: Params,
     Json(request): Json<StackOptions>,
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
@@ -153,10 +136,12 @@ pub async fn rollback(
         .await?;
     }
     if params.flag("dryRun") {
-        return Ok(JsonResponse(show_plan(&store, &planned)));
+        let mut shown = show_plan(&store, &planned, Purpose::Plan);
+        traffic::check(&api, &Owner::of(&headers), &store, &planned, &mut shown).await;
+        return Ok(JsonResponse(shown));
     }
     let plan = commit(replicated.as_ref(), |store, _| {
-        build(store).map(|plan| (show_plan(store, &plan), plan.transaction))
+        build(store).map(|plan| (show_plan(store, &plan, Purpose::Deploy), plan.transaction))
     })
     .await?;
     Ok(JsonResponse(plan))
@@ -185,19 +170,25 @@ async fn check_images(
     Ok(())
 }
 
+/// Fails unless `stack` can be the beginning of its services' names.
+fn check_name(stack: &str) -> Result<(), ApiError> {
+    service::name("the stack's name", &format!("{stack}_a"))?;
+    Ok(())
+}
+
 fn options(
     stack: String,
     IsDeployer(is_deployer): IsDeployer,
     wanted: &StackOptions,
 ) -> Result<Options, ApiError> {
-    // A stack's name is the beginning of its services' names.
-    service::name("the stack's name", &format!("{stack}_a"))?;
+    check_name(&stack)?;
     Ok(Options {
         stack,
         user: audit::current_user(),
         is_deployer,
         prune: wanted.prune,
         confirms_opening: wanted.confirm_opening,
+        ..Options::default()
     })
 }
 
@@ -240,340 +231,4 @@ impl Rejection {
         rejection.problem.volume = volume;
         rejection
     }
-}
-
-/// A request whose images have been looked up.
-struct Resolved {
-    request: StackRequest,
-    options: Options,
-    /// One entry for each service.
-    images: Vec<ResolvedImage>,
-    /// The services whose images a registry has confirmed, or the client has declared to be available.
-    unchecked_images: Vec<String>,
-}
-
-struct ResolvedImage {
-    pinned: Pinned,
-    /// The registry credentials that the service has after the deployment.
-    login: SecretString,
-    /// Whether the client has supplied the digest from its plan.
-    is_planned: bool,
-}
-
-impl Resolved {
-    async fn new(
-        api: &ClusterApi,
-        store: &Store,
-        options: Options,
-        mut request: StackRequest,
-    ) -> Result<Self, ApiError> {
-        if request.commit.len() > COMMIT_MAX || !request.commit.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(ApiError::field(
-                "Commit",
-                format!("expected at most {COMMIT_MAX} visible ASCII characters"),
-            ));
-        }
-        let StackRequest {
-            services,
-            networks,
-            secrets,
-            configs,
-            shared_volumes,
-            ..
-        } = &request;
-        if services.len() + networks.len() + secrets.len() + configs.len() + shared_volumes.len()
-            > OBJECTS_MAX
-        {
-            return Err(ApiError::field(
-                "the stack",
-                format!("it has more than {OBJECTS_MAX} objects; split it"),
-            ));
-        }
-        let resolutions = &Resolutions::default();
-        let mut lookups = Vec::new();
-        let mut unchecked_images = Vec::new();
-        for wanted in &mut request.services {
-            if options.is_deployer {
-                // The lookup must use neither another service's credentials nor a registry of the deployer's choice.
-                let own = deployer::own_service(store, &options.stack, &wanted.name, wanted.image())?;
-                if let Some(container) = &wanted.task_template.container_spec {
-                    for it in container.secrets.iter().flatten() {
-                        deployer::check_reference::<SecretKind>(own, &it.secret_name)?;
-                    }
-                    for it in container.configs.iter().flatten() {
-                        deployer::check_reference::<ConfigKind>(own, &it.config_name)?;
-                    }
-                }
-            }
-            let lookup = request.images.remove(&wanted.name).unwrap_or_default();
-            if lookup
-                .planned_digest
-                .as_ref()
-                .is_some_and(|digest| digest.parse::<Digest>().is_err())
-            {
-                return Err(ApiError::field("PlannedDigest", "expected sha256:DIGEST"));
-            }
-            unchecked_images.extend(lookup.assume_available.then(|| wanted.name.clone()));
-            let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
-            let given = lookup
-                .registry_auth
-                .as_ref()
-                .map(|text| parse_login(&text.0))
-                .transpose()?
-                .flatten();
-            let given = given.map(|login| stored_login(&login.for_image(wanted.image())));
-            let has_new_login = given.is_some();
-            let login = given
-                .or_else(|| current.map(|spec| spec.registry_login.clone()))
-                .unwrap_or_default();
-            lookups.push(async move {
-                let stored = Login::from_stored(login.expose());
-                let pinned = image_pin::pin(api, resolutions, &lookup, wanted, current, stored).await;
-                pinned.check_login(has_new_login)?;
-                Ok::<_, ApiError>(ResolvedImage {
-                    pinned,
-                    login,
-                    is_planned: lookup.planned_digest.is_some(),
-                })
-            });
-        }
-        let images: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
-        unchecked_images.extend(registry_digests(&request, &images).into_keys());
-        Ok(Self {
-            request,
-            options,
-            images,
-            unchecked_images,
-        })
-    }
-
-    /// Works like [`Self::build`], and also checks the volumes that replicas begin to share. See [`Evidence`] for
-    /// `needs_images`.
-    async fn build_checked(
-        &self,
-        api: &ClusterApi,
-        store: &Store,
-        needs_images: bool,
-    ) -> Result<(StackPlan, Plan), Box<Rejection>> {
-        let (shown, plan) = self.build(store)?;
-        let StackRequest {
-            declares_version_3,
-            ref shared_volumes,
-            ..
-        } = self.request;
-        let evidence = Evidence {
-            declares_version_3,
-            shared: shared_volumes,
-            needs_images,
-        };
-        replica_volumes::check(api, &plan, evidence)
-            .await
-            .map_err(Rejection::of)?;
-        Ok((shown, plan))
-    }
-
-    fn build(&self, store: &Store) -> Result<(StackPlan, Plan), Box<Rejection>> {
-        let Self {
-            request,
-            options,
-            images,
-            ..
-        } = self;
-        let entropy = &mut SystemEntropy;
-        let mut deployment = Deployment::new(store, options, now(), entropy);
-        let mut add = |kind, name: &str, command: &dyn Fn(&Store) -> Result<Transaction, ApiError>| {
-            let added = command(deployment.store()).and_then(|transaction| Ok(deployment.add(transaction)?));
-            added.map_err(|error| Rejection::new(kind, name, error))
-        };
-        for wanted in &request.networks {
-            add("network", &wanted.name, &|store| {
-                Ok(create_network(store, network::spec(wanted)?, now(), &mut SystemEntropy)?.1)
-            })?;
-        }
-        for (name, value) in &request.attachable {
-            add("network", name, &|store| {
-                Ok(set_attachable(
-                    store.find_network(name).map_err(Refusal::from)?,
-                    *value,
-                    now(),
-                )?)
-            })?;
-        }
-        let shared = request.shared_volumes.iter().map(String::as_str);
-        let shared = shared.chain(ServiceSpec::shared_volumes(&request.services));
-        // A deployer cannot add a mount, and the refusal of a new volume would reveal which names exist.
-        for name in shared.filter(|_| !options.is_deployer) {
-            add("volume", name, &|store| Ok(share_volume(store, name, now())))?;
-        }
-        let secrets = put_contents::<SecretKind>(&mut deployment, &request.secrets)?;
-        let configs = put_contents::<ConfigKind>(&mut deployment, &request.configs)?;
-        let members = request.services.iter().zip(images).map(|(wanted, image)| {
-            member(deployment.store(), wanted.clone(), image, &secrets, &configs)
-                .map_err(|error| Rejection::new("service", &wanted.name, error))
-        });
-        let members = members.collect::<Result<_, _>>()?;
-        let plan = deployment
-            .deploy(members, request.commit.clone())
-            .map_err(Rejection::of)?;
-        NeedsUpgrade::check(&plan.transaction.to_bytes(), store.cluster_version())
-            .map_err(|refusal| ApiError::field("spec", refusal.to_string()))
-            .and_then(|()| check_own_certificates(store, &plan.store, &plan.transaction))
-            .map_err(|error| Rejection::new("stack", "", error))?;
-        let mut shown = StackPlan {
-            secrets,
-            configs,
-            registry_digests: registry_digests(request, images),
-            ..show_plan(store, &plan)
-        };
-        shown
-            .warnings
-            .extend(images.iter().filter_map(|it| it.pinned.warning.clone()));
-        Ok((shown, plan))
-    }
-}
-
-/// Returns the digests that registries have reported for the `images` of `request`, by service name.
-fn registry_digests(request: &StackRequest, images: &[ResolvedImage]) -> BTreeMap<String, String> {
-    let services = request.services.iter().zip(images);
-    services
-        .filter_map(|(spec, image)| Some((spec.name.clone(), image.pinned.registry_digest.clone()?)))
-        .collect()
-}
-
-fn put_contents<K: ContentKind>(
-    deployment: &mut Deployment<'_>,
-    wanted: &[ContentSpec],
-) -> Result<Vec<PlannedContent>, Box<Rejection>> {
-    let mut put = |wanted: &ContentSpec| -> Result<_, ApiError> {
-        let found = deployment.put_content::<K>(content::spec(wanted)?)?;
-        Ok(PlannedContent {
-            name: wanted.name.clone(),
-            version: found.name,
-            is_new: found.is_new,
-            changes_labels: found.changes_labels,
-        })
-    };
-    wanted
-        .iter()
-        .map(|it| put(it).map_err(|error| Rejection::new(&K::KIND.to_string(), &it.name, error)))
-        .collect()
-}
-
-fn member(
-    store: &Store,
-    mut wanted: ServiceSpec,
-    image: &ResolvedImage,
-    secrets: &[PlannedContent],
-    configs: &[PlannedContent],
-) -> Result<Member, ApiError> {
-    if let Some(container) = &mut wanted.task_template.container_spec {
-        for it in container.secrets.iter_mut().flatten() {
-            (it.secret_id, it.secret_name) = reference::<SecretKind>(store, secrets, &it.secret_name)?;
-        }
-        for it in container.configs.iter_mut().flatten() {
-            (it.config_id, it.config_name) = reference::<ConfigKind>(store, configs, &it.config_name)?;
-        }
-    }
-    wanted.adopt_route_secrets(secrets);
-    let spec = service::pinned_spec(&wanted, image.pinned.image.as_deref(), store)?;
-    let keeps_scale = wanted
-        .mode
-        .is_none_or(|mode| mode.replicated.is_some_and(|it| it.replicas.is_none()));
-    Ok(Member {
-        spec: Spec {
-            registry_login: image.login.clone(),
-            ..spec
-        },
-        keeps_scale,
-    })
-}
-
-/// Returns the ID and the name of the `planned` version of a secret or config, or else of the stored object `name`.
-fn reference<K: ContentKind>(
-    store: &Store,
-    planned: &[PlannedContent],
-    name: &str,
-) -> Result<(String, String), Refusal> {
-    let name = planned
-        .iter()
-        .find(|it| it.name == name)
-        .map_or(name, |it| &it.version);
-    let missing = || Refusal::ReferencesMissing {
-        kind: K::KIND,
-        names: vec![name.to_owned()],
-    };
-    Ok((
-        K::table(store).by_name(name).ok_or_else(missing)?.id.to_string(),
-        name.to_owned(),
-    ))
-}
-
-fn show_plan(before: &Store, plan: &Plan) -> StackPlan {
-    let mut shown = StackPlan {
-        removed: plan
-            .removed
-            .iter()
-            .map(|(kind, name)| format!("{kind} {name}"))
-            .collect(),
-        warnings: plan.warnings.clone(),
-        revision: plan.revision,
-        restores: plan.restores,
-        is_unchanged: plan.transaction.writes.is_empty(),
-        ..StackPlan::default()
-    };
-    let ambiguous_names = std::cell::OnceCell::new();
-    for (name, effect) in &plan.services {
-        let Some(new) = plan.store.service_by_name(name.as_str()) else {
-            continue;
-        };
-        if *effect != Effect::Unchanged {
-            let mut warnings = change_warnings(before, &plan.store, new.id, &ambiguous_names);
-            warnings.retain(|it| !shown.warnings.contains(it));
-            shown.warnings.extend(warnings);
-        }
-        shown.services.push(PlannedService {
-            spec: show_by_names(&plan.store, &new.spec),
-            current: before.service(new.id).map(|old| show_by_names(before, &old.spec)),
-            effect: match effect {
-                Effect::Created => ServiceEffect::Created,
-                Effect::Unchanged => ServiceEffect::Unchanged,
-                Effect::KeepsTasks => ServiceEffect::KeepsTasks,
-                Effect::ReplacesTasks
-                    if status::stops_first(new)
-                        && new.spec.mode == (ServiceMode::Replicated { replicas: 1 }) =>
-                {
-                    ServiceEffect::Interrupts
-                }
-                Effect::ReplacesTasks => ServiceEffect::ReplacesTasks,
-                Effect::RunsJob => ServiceEffect::RunsJob,
-                Effect::RetriesJob => ServiceEffect::RetriesJob,
-                Effect::RestartsTasks => ServiceEffect::RestartsTasks,
-                Effect::ContinuesUpdate => ServiceEffect::ContinuesUpdate,
-            },
-        });
-    }
-    shown
-}
-
-/// Refers to networks, secrets and configs by name, because the IDs in a plan are not those of the deployment.
-fn show_by_names(store: &Store, spec: &Spec) -> ServiceSpec {
-    let mut shown = service::show_canonical(spec);
-    for attachment in shown.task_template.networks.iter_mut().flatten() {
-        if let Some(network) = attachment.target.parse().ok().and_then(|id| store.network(id)) {
-            attachment.target = network.spec.name.to_string();
-        }
-    }
-    if let Some(container) = &mut shown.task_template.container_spec {
-        container
-            .secrets
-            .iter_mut()
-            .flatten()
-            .for_each(|reference| reference.secret_id.clear());
-        container
-            .configs
-            .iter_mut()
-            .flatten()
-            .for_each(|reference| reference.config_id.clear());
-    }
-    shown
 }

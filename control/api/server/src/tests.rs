@@ -25,6 +25,8 @@ mod prune;
 mod service_logs;
 mod services;
 mod spelling;
+mod stack_lifecycle;
+mod stack_plans;
 mod stacks;
 mod stream;
 mod swarm;

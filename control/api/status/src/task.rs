@@ -35,9 +35,7 @@ fn describe_wait(wait: Wait<'_>, task: &Task, store: &Store) -> Option<String> {
         Wait::PinnedDirectory(pin) => pin.describe(store, task),
         Wait::Directory => data::describe_directory_wait(store, task),
         Wait::JobResult => {
-            let is_scheduled = store
-                .service(task.service)
-                .is_some_and(|it| it.schedule.is_some());
+            let is_scheduled = store.service(task.service).is_some_and(|it| !it.runs_on_update());
             let verb = if is_scheduled { "run" } else { "update --force" };
             format!(
                 "waiting for the task's node to report the result; `meshctl service {verb}` runs the job again"

@@ -156,6 +156,30 @@ pub struct MapParty {
     pub stack: String,
 }
 
+impl MapEdge {
+    /// Returns whether the edge's target has sent data or accepted a TCP connection. A UDP flow without a reply does not
+    /// count, because the target's node may have denied it.
+    pub fn has_passed(&self) -> bool {
+        self.traffic.received != 0
+            || self
+                .traffic
+                .requests
+                .as_ref()
+                .is_some_and(|it| it.total > it.failed || (it.proxied != 0 && self.caller.kind != "route"))
+            || self.traffic.open != 0
+            || (self.traffic.opened != 0 && self.protocol == "tcp")
+    }
+
+    /// Formats the edge's port, such as `5432` or `53/udp`. Returns `-` if the edge has no port.
+    pub fn port_name(&self) -> String {
+        match (self.port, self.protocol.as_str()) {
+            (0, _) => "-".to_owned(),
+            (port, "udp") => format!("{port}/udp"),
+            (port, _) => port.to_string(),
+        }
+    }
+}
+
 impl MapParty {
     /// Returns whether this end of the edge is a service.
     pub fn is_service(&self) -> bool {

@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 pub use self::path::{PathRoute, PeerPath};
 pub use self::rollout::{ReplicaProgress, Rollout, RolloutReason, RolloutState};
 pub use self::stack::{
-    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackOptions, StackPlan, StackProblem,
-    StackRequest, StackRevision, StackStatus,
+    ImageLookup, PlannedContent, PlannedNetwork, PlannedService, Rotated, ServiceEffect, ServiceFacts,
+    StackDialect, StackOptions, StackPlan, StackProblem, StackRemoval, StackRequest, StackRetreat,
+    StackRevision, StackRun, StackRunRequest, StackStatus, StackSwitch, StackVariablesChange,
 };
 pub use self::watch::{Object, ObjectKind, WatchEvent};
 use crate::blank;

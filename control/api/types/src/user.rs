@@ -15,6 +15,9 @@ pub struct User {
     pub role: String,
     /// The stack of a deployer.
     pub stack: Option<String>,
+    /// The further stacks of a deployer.
+    #[serde(skip_serializing_if = "crate::blank")]
+    pub more_stacks: Vec<String>,
     /// SHA-256 of the user's DER-encoded certificate, in hexadecimal.
     pub fingerprint: String,
     /// The time at which the user was added, in RFC 3339 format.
@@ -33,6 +36,9 @@ pub struct UserCreate {
     pub role: String,
     /// The stack of a deployer.
     pub stack: Option<String>,
+    /// The further stacks of a deployer.
+    #[serde(skip_serializing_if = "crate::blank")]
+    pub more_stacks: Vec<String>,
     /// A PEM certificate signing request for an ECDSA P-256 key. Only its public key is used.
     pub certificate_request: String,
     /// The certificate's validity period in nanoseconds, from one minute to ten years. Zero selects one year.

@@ -29,6 +29,9 @@ internal! {
     /// the name of the directory from which the image was imported.
     LAYER = "mesh.layer";
 
+    /// Marks the temporary service, task, secrets and configs of `meshctl stack run`. Its value is `STACK/SERVICE`.
+    ONE_OFF = "mesh.one-off";
+
     /// Marks a container spec in which the client disabled SELinux with the `Privileges` field. The API then reports
     /// the setting in that field.
     SELINUX_IN_FIELD = "mesh.selinux-in-privileges";
@@ -36,6 +39,9 @@ internal! {
     /// Stores a copy of one service label in a task, for use in templates. The service label `KEY` is stored as
     /// `mesh.service-label.KEY`.
     SERVICE_LABEL_PREFIX = "mesh.service-label.";
+
+    /// Marks the secret that holds the variables of `meshctl stack env`. Its value is the stack's name.
+    STACK_VARIABLES = "mesh.stack-variables";
 
     /// Marks a volume that new tasks must not mount. The value is `moving` during a volume move, and `stale` for a copy
     /// that a move has left behind.

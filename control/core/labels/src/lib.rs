@@ -43,3 +43,12 @@ pub use self::parsed::{Parsed, SCOPES, hint};
 pub use self::route::*;
 pub use self::service::*;
 pub use self::value::{Labels, Value, ValueError, excerpt};
+
+/// Returns whether the variable `name` selects a project's Compose files or its stack. A client reads such a variable
+/// before it can know the stack's own variables.
+pub fn selects_compose_project(name: &str) -> bool {
+    matches!(
+        name,
+        "COMPOSE_FILE" | "COMPOSE_PATH_SEPARATOR" | "COMPOSE_PROJECT_NAME"
+    )
+}

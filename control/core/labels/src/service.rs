@@ -145,14 +145,34 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: false => "`swarm`",
     }
 
-    /// Lists the update settings that apply only while the tasks have no anonymous volumes. Otherwise, the order is
-    /// `stop-first` and a failed update pauses. The Compose dialect sets this label along with its defaults.
+    /// Lists the update settings that give way to the service's own data. With anonymous volumes or a database's port,
+    /// the order is `stop-first`. A failed update pauses once a new task has started on own data. The Compose dialect
+    /// sets this label along with its defaults.
     IF_STATELESS = "mesh.if-stateless" => if_stateless: Vec<UpdateSetting> {
         since: 4,
         parse: |value| value.list(|entry| entry.choice(&UPDATE_SETTINGS))
             => "A comma-separated list of `order` and `failure-action`",
         default: Vec::new() => "The settings always apply",
         if_invalid: UPDATE_SETTINGS.map(|(_, setting)| setting).into() => "both",
+    }
+
+    /// Lists the writable mounts that are not the service's own data, because other tasks write to them at the same time.
+    /// They keep neither a rollback nor the default order `start-first` from applying. The Compose dialect sets this label
+    /// unless the file does.
+    SHARED_MOUNTS = "mesh.shared-mounts" => shared_mounts: Vec<String> {
+        since: 5,
+        parse: mount_targets => "A comma-separated list of paths in the container, or `none`",
+        default: Vec::new() => "`none`",
+        if_invalid: Vec::new() => "`none`",
+    }
+
+    /// Marks a service that `meshctl stack stop` has stopped. A global service with this label runs on no node.
+    STOPPED = "mesh.stopped" => stopped_scale: Option<u32> {
+        since: 5,
+        parse: |value| value.parse_as("number", "the number of replicas", |text| text.parse().ok()).map(Some)
+            => "The number of replicas that `meshctl stack start` restores",
+        default: None => "The service is not stopped",
+        if_invalid: None => "The service is not stopped",
     }
 
     /// Restarts a task after exit status 0 too, whatever its restart condition is. The Compose dialect sets this label
@@ -361,6 +381,17 @@ impl ServiceValues {
             .iter()
             .any(|ports| ports.contains(published, udp))
     }
+}
+
+fn mount_targets(value: Value<'_>) -> Result<Vec<String>, ValueError> {
+    if value.text == "none" {
+        return Ok(Vec::new());
+    }
+    value.list(|entry| {
+        entry.parse_as("path", "an absolute path in the container", |text| {
+            text.starts_with('/').then(|| text.to_owned())
+        })
+    })
 }
 
 /// An entry of [`IF_STATELESS`].

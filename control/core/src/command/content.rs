@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_model::content::{Content, ContentSpec, Data};
 use mesh_model::id::{Entropy, Id};
 use mesh_model::label;
+use mesh_model::name::ContentName;
 use mesh_model::object::{Meta, Task, UpdateState};
 use mesh_model::spec::Labels;
 use mesh_model::time::Timestamp;
@@ -87,6 +88,17 @@ pub fn update_content<K: ContentKind>(
         at: now,
         writes: vec![Write::update(content.into())],
     })
+}
+
+/// Returns the name of the version of `base` that follows the version `number`. Fails if there can be none.
+pub(super) fn next_version(base: &str, number: u32) -> Result<ContentName, Refusal> {
+    let next = number.checked_add(1);
+    let next = next.ok_or_else(|| {
+        Refusal::invalid("name", format!("{base} already has the highest possible version"))
+    })?;
+    let name = format!("{base}.v{next}");
+    name.parse()
+        .map_err(|error| Refusal::invalid("name", format!("{name}: {error}")))
 }
 
 fn check_labels(store: &Store, labels: &Labels) -> Result<(), Refusal> {

@@ -111,6 +111,11 @@ pub enum Refusal {
     /// A deployer has requested a change that only an administrator may make.
     #[error("permission denied: a deployer cannot {change}; an administrator must deploy this change once")]
     NeedsAdmin { change: String },
+    /// A deployer has requested something that no deployment by an administrator makes possible.
+    #[error("permission denied: a deployer cannot {action}")]
+    NotForDeployers { action: String },
+    #[error("stack {stack} has no services; see `meshctl stack ls`")]
+    NoStack { stack: String },
     #[error("cannot roll back stack {stack}: {reason}")]
     CannotRollBack { stack: String, reason: String },
     /// A rollback was requested for a service that has no previous spec.
@@ -323,13 +328,13 @@ impl Refusal {
     /// Returns the category of this error.
     pub fn kind(&self) -> RefusalKind {
         match self {
-            Self::Lookup(LookupError::NotFound { .. }) => RefusalKind::NotFound,
+            Self::Lookup(LookupError::NotFound { .. }) | Self::NoStack { .. } => RefusalKind::NotFound,
             Self::Lookup(LookupError::Ambiguous { .. }) => RefusalKind::Ambiguous,
             Self::NameTaken { .. } | Self::ContentExists { .. } | Self::IngressPresent { .. } => {
                 RefusalKind::AlreadyExists
             }
             Self::OutOfSequence => RefusalKind::OutOfSequence,
-            Self::NeedsAdmin { .. } => RefusalKind::PermissionDenied,
+            Self::NeedsAdmin { .. } | Self::NotForDeployers { .. } => RefusalKind::PermissionDenied,
             Self::Invalid { .. }
             | Self::OverLimit { .. }
             | Self::ContentSize { .. }

@@ -3,11 +3,11 @@
 //! These commands only write the service. The leader's orchestrators then create or replace its tasks
 //! (`orchestrate/slot_operations.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_model::id::{Entropy, ServiceId};
+use mesh_model::id::{ConfigKind, Entropy, SecretKind, ServiceId};
 use mesh_model::label;
-use mesh_model::object::{JobStatus, Meta, ObjectKind, Release, Service, ServiceEndpoint};
+use mesh_model::object::{JobStatus, Meta, ObjectKind, Release, Service, ServiceEndpoint, UpdateFailure};
 use mesh_model::port::{Port, Protocol};
 use mesh_model::spec::ServiceSpec;
 use mesh_model::time::Timestamp;
@@ -21,7 +21,7 @@ use crate::leader::allocate;
 use crate::leader::orchestrate::timetable::{self, adopt_schedule};
 use crate::leader::orchestrate::{cron, spec_change};
 use crate::status::obstacle::with_new_attempts;
-use crate::store::{Expect, Key, Store, Transaction, Write};
+use crate::store::{ContentKind, Expect, Key, Store, Transaction, Write};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -182,13 +182,19 @@ pub fn rollback_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    restore_previous(store, old, now)
+    restore_previous(store, old, None, now)
 }
 
-pub(super) fn restore_previous(store: &Store, old: &Service, now: Timestamp) -> Result<Transaction, Refusal> {
+/// Builds the rollback of `old`. A spec that has ended in a `failure` does not become the previous spec.
+pub(super) fn restore_previous(
+    store: &Store,
+    old: &Service,
+    failure: Option<UpdateFailure>,
+    now: Timestamp,
+) -> Result<Transaction, Refusal> {
     let service = Service {
-        previous_spec: Some(Box::new(old.spec.clone())),
-        ..spec_change::rolled_back(store, old, None, now)?
+        previous_spec: failure.is_none().then(|| Box::new(old.spec.clone())),
+        ..spec_change::rolled_back(store, old, failure, now)?
     };
     let mut writes = scope::declare(store, &service)?;
     writes.insert(0, Write::update(service.into()));
@@ -225,7 +231,8 @@ pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatu
 }
 
 /// Builds the transaction that removes a service. The leader then stops and deletes its tasks. Fails if the service
-/// does not exist. A stack's revisions end with its last service.
+/// does not exist. A stack's revisions end with its last service, and a one-off command takes its temporary secrets and
+/// configs with it.
 pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Transaction, Refusal> {
     let service = find::service(store, id)?;
     let stack = service
@@ -239,6 +246,8 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
     let writes = [Key::Service(id)]
         .into_iter()
         .chain(revisions)
+        .chain(temporary_contents::<SecretKind>(store, service))
+        .chain(temporary_contents::<ConfigKind>(store, service))
         .map(|key| Write::Delete {
             key,
             expect: Expect::Any,
@@ -247,6 +256,14 @@ pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Tr
         at: now,
         writes: writes.chain(remember_pins(store, service)).collect(),
     })
+}
+
+fn temporary_contents<K: ContentKind>(store: &Store, service: &Service) -> BTreeSet<Key> {
+    K::references(&service.spec.task)
+        .filter_map(|(id, _)| K::table(store).get(id))
+        .filter(|content| content.spec.labels.contains_key(label::ONE_OFF))
+        .map(|content| K::key(content.id))
+        .collect()
 }
 
 /// Checks the labels for network policy, loopback ports and dependencies against the rest of the spec and the other

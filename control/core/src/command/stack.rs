@@ -5,26 +5,59 @@
 
 mod capacity;
 mod content;
+pub mod defaults;
 pub mod deployer;
 mod history;
+mod one_off;
+mod pause;
+mod removal;
+mod retreat;
 mod rollback;
 mod services;
+pub mod variables;
 
 use std::collections::BTreeSet;
 
 pub use self::content::ContentVersion;
-pub use self::history::REVISIONS_MAX;
+pub(crate) use self::history::forget_history;
+pub use self::history::{REVISIONS_MAX, released_spec};
+pub use self::one_off::OneOff;
+pub use self::pause::{is_stopped, start, stop};
+pub use self::removal::{HISTORY_RETENTION, History, own_volumes};
+pub(crate) use self::retreat::retreat;
+use self::services::Direction;
 pub use self::services::Effect;
 use mesh_model::id::{ConfigKind, Entropy, SecretKind};
 use mesh_model::label::STACK;
 use mesh_model::name::Name;
 use mesh_model::object::{Member, ObjectKind, Revision};
 use mesh_model::time::Timestamp;
+use mesh_model::version::{ClusterVersion, NeedsUpgrade};
 
 use super::service::{refuse_openings, take_confirmation};
 use crate::command::refusal::Refusal;
 use crate::features::data::ReplicaVolume;
 use crate::store::{Expect, Key, Store, Transaction, Write};
+
+/// The cluster version from which a revision returns as a whole, a removed stack keeps its history, and a stack can be
+/// stopped, have variables and run one-off commands.
+pub const WHOLE_STACKS_SINCE: ClusterVersion = 5;
+
+fn has_whole_stacks(store: &Store) -> bool {
+    store.cluster_version() >= WHOLE_STACKS_SINCE
+}
+
+/// Fails unless the cluster has reached [`WHOLE_STACKS_SINCE`].
+fn require_whole_stacks(store: &Store) -> Result<(), Refusal> {
+    if has_whole_stacks(store) {
+        return Ok(());
+    }
+    let refusal = NeedsUpgrade {
+        required: WHOLE_STACKS_SINCE,
+        cluster: store.cluster_version(),
+    };
+    Err(Refusal::invalid("stack", refusal.to_string()))
+}
 
 /// The settings of a deployment or rollback.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +70,8 @@ pub struct Options {
     pub prune: bool,
     /// Whether the change may remove restrictions of access.
     pub confirms_opening: bool,
+    /// Digests of the client's notices about the files. See [`Revision::notices`].
+    pub notices: BTreeSet<u32>,
 }
 
 /// The reason why a stack is refused.
@@ -79,6 +114,8 @@ pub struct Plan {
     /// The pruned services, and the secrets and configs that no revision needs any more.
     pub removed: Vec<(ObjectKind, String)>,
     pub warnings: Vec<String>,
+    /// Whether the transaction changes more than the stored notices.
+    pub has_changes: bool,
     /// The new volumes that replicas share. The caller of a deployment must [check](ReplicaVolume::check) them.
     pub replica_volumes: Vec<ReplicaVolume>,
 }
@@ -156,9 +193,20 @@ impl<'a> Deployment<'a> {
             spec.labels.insert(STACK.to_owned(), self.options.stack.clone());
             take_confirmation(spec);
         }
+        let is_compose = members.iter().all(|it| it.spec.labels.parsed().is_compose_stack);
+        let has_whole_stacks = has_whole_stacks(self.before);
+        let notices = self
+            .options
+            .notices
+            .iter()
+            .copied()
+            .filter(|_| has_whole_stacks)
+            .collect();
         self.finish(Revision {
             commit,
             members,
+            returns_on_failure: is_compose && has_whole_stacks,
+            notices,
             ..Revision::default()
         })
     }
@@ -170,15 +218,18 @@ impl<'a> Deployment<'a> {
             deployer::check_member(&self, member).map_err(of_service(&member.spec.name))?;
         }
         self.leave_or_prune(&revision)?;
-        self.lift_constraints(&revision)?;
+        self.lift_constraints(&revision.members)?;
+        let direction = if revision.restores.is_some() {
+            Direction::Back
+        } else {
+            Direction::Forward
+        };
         for (at, member) in revision.members.iter().enumerate() {
             let name = &member.spec.name;
             self.release_claims(&member.spec, &revision.members[at + 1..])
                 .map_err(of_service(name))?;
             self.share_with_replicas(member).map_err(of_service(name))?;
-            let effect = self
-                .put_service(member, revision.restores.is_some())
-                .map_err(of_service(name))?;
+            let effect = self.put_service(member, &direction).map_err(of_service(name))?;
             self.plan.services.push((name.clone(), effect));
         }
         if self.options.is_deployer {

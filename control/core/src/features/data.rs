@@ -11,6 +11,7 @@
 //! | Does a name mean one set of files? | `scope`, `replicas` |
 //! | When does a volume move? | `moves`, `commands` |
 //! | Which anonymous volumes count as data? | `anonymous` |
+//! | May an old version run on the data again? | `ownership` |
 //! | Which node has a directory? | `survey` before a replica's first start, and `directory` afterwards |
 //! | What exists, who needs it, and when was it saved? | `inventory` |
 //! | What remains of lost data? | `remnants` |
@@ -24,6 +25,7 @@ pub(crate) mod directory;
 pub(crate) mod inventory;
 pub(crate) mod lookup;
 pub(crate) mod moves;
+pub(crate) mod ownership;
 pub(crate) mod remnants;
 pub(crate) mod replicas;
 pub(crate) mod scope;

@@ -17,6 +17,11 @@ pub const CLOSED_SINCE: ClusterVersion = 5;
 /// The default ports of SQL Server, `MySQL`, PostgreSQL, Redis, Elasticsearch, Memcached and `MongoDB`.
 const NUMBERS: [u16; 7] = [1433, 3306, 5432, 6379, 9200, 11211, 27017];
 
+/// Returns whether `port` is the default port of a database.
+pub fn is_database_number(port: u16) -> bool {
+    NUMBERS.contains(&port)
+}
+
 /// Returns the label that opens all ports of a service to everyone.
 pub fn opening_label() -> String {
     format!("{CLIENTS}=0.0.0.0/0,::/0")
@@ -35,7 +40,7 @@ fn is_database_port(service: &Service, port: AllocatedPort) -> bool {
     let labels = service.spec.labels.parsed();
     [port.published, port.target]
         .iter()
-        .any(|number| NUMBERS.contains(&number.get()))
+        .any(|number| is_database_number(number.get()))
         && labels.clients.is_none()
         && !labels.is_loopback_only(port.published.get(), port.protocol == Protocol::Udp)
 }

@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh_model::id::Entropy;
-use mesh_model::object::{
-    Cluster, EndpointId, Network, Node, Revision, Service, Task, TaskState, Volume, VolumeSet,
-};
+use mesh_model::object::{Cluster, EndpointId, Network, Node, Service, Task, TaskState, Volume, VolumeSet};
 use mesh_model::time::Timestamp;
 
 use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
@@ -143,21 +141,6 @@ impl<'a> Draft<'a> {
                 }),
             );
         }
-    }
-
-    pub(crate) fn put_revision(&mut self, revision: Revision) {
-        let old = self
-            .store
-            .revisions(&revision.stack)
-            .find(|it| it.number == revision.number)
-            .cloned();
-        self.change(
-            Key::Revision(revision.key()),
-            Change::Revision(Delta {
-                old,
-                new: Some(Arc::new(revision)),
-            }),
-        );
     }
 
     /// Stores a volume set, or deletes it if it has no volumes.

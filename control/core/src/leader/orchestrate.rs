@@ -7,10 +7,11 @@
 //! The modules form layers, each of which builds on the earlier ones:
 //!
 //! 1. Queries about slots and tasks: [`slot`], [`task_facts`], [`recovery`], [`stale_nodes`].
-//! 2. Spec versions: [`outdated`], [`update_status`], [`spec_change`], [`dependencies`], [`successor_version`].
+//! 2. Spec versions: [`outdated`], [`update_status`], [`spec_change`], [`dependencies`], [`successor_version`],
+//!    [`proven`].
 //! 3. Whether a task may be restarted: [`restart_policy`].
 //! 4. Creating, replacing and removing tasks: [`succession`], [`slot_operations`], [`restart`].
-//! 5. Reconciling one slot: [`slot_tasks`], [`slot_reconciler`].
+//! 5. Reconciling one slot: [`slot_tasks`], [`volume_switch`], [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
 //! 7. The runs of scheduled jobs: [`timetable`], [`cron`].
 
@@ -20,6 +21,7 @@ pub(crate) mod dependencies;
 mod global;
 mod job;
 pub(crate) mod outdated;
+mod proven;
 mod rebalance;
 pub(crate) mod recovery;
 mod replicated;
@@ -32,7 +34,6 @@ mod slot_reconciler;
 mod slot_tasks;
 pub(crate) mod spec_change;
 pub(crate) mod stale_nodes;
-mod success;
 pub(crate) mod succession;
 mod successor_version;
 pub(crate) mod task_facts;
@@ -41,6 +42,7 @@ mod tests;
 pub(crate) mod timetable;
 mod update;
 pub(crate) mod update_status;
+mod volume_switch;
 mod work_queue;
 
 use std::collections::BTreeSet;
@@ -55,7 +57,6 @@ use crate::leader::draft::Draft;
 use crate::store::{Change, Delta, Store};
 use dependencies::Dependents;
 use slot::Slot;
-use success::SuccessRecorder;
 use update::{Updater, failures};
 pub(crate) use update_status::monitor_period;
 use work_queue::WorkQueue;
@@ -69,7 +70,6 @@ pub(crate) struct Orchestrator {
     globals: BTreeSet<ServiceId>,
     dependents: Dependents,
     updater: Updater,
-    pub(crate) successes: SuccessRecorder,
 }
 
 impl Orchestrator {
@@ -91,14 +91,12 @@ impl Orchestrator {
             queue: WorkQueue::of(services),
             globals: globals.map(|service| service.id).collect(),
             updater: Updater::new(now),
-            successes: SuccessRecorder::new(store),
         }
     }
 
     /// Queues a reconciliation of each service and replica slot that is affected by `change`. The change is either
     /// committed or part of the transaction that the leader is building.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
-        self.successes.observe(store, change);
         match change {
             Change::Service(delta) => self.service_changed(store, delta),
             Change::Node(delta) => self.node_changed(store, delta),
@@ -233,20 +231,16 @@ impl Orchestrator {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.queue.is_empty() || self.updater.has_work() || self.successes.has_work()
+        !self.queue.is_empty() || self.updater.has_work()
     }
 
     /// Returns the time at which the orchestrator's next timer expires. Each timer triggers the reconciliation of a
     /// replica slot or a rolling update.
     pub(crate) fn wake_at(&self) -> Option<Timestamp> {
-        [
-            self.queue.wake_at(),
-            self.updater.wake_at(),
-            self.successes.wake_at(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        [self.queue.wake_at(), self.updater.wake_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Reconciles the queued services and replica slots, and advances rolling updates. Adds the resulting writes to
@@ -268,7 +262,6 @@ impl Orchestrator {
         job::start_queued_jobs(&mut self.queue, draft);
         cron::plan(&mut self.queue, draft, self.updater.takeover);
         self.updater.plan(draft);
-        self.successes.plan(draft);
     }
 
     /// Reconciles every replica slot of a service. Returns `false` if it stopped early because `draft`, the transaction

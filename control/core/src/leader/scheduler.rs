@@ -39,6 +39,10 @@ use crate::features::data::{
     self, VolumeObstacle, describe_directory_pin, describe_wait, directory_pin, status, task_obstacle,
 };
 use crate::leader::draft::{Draft, with_state};
+use crate::leader::orchestrate::outdated::is_task_outdated;
+use crate::leader::orchestrate::slot::Slot;
+use crate::leader::orchestrate::task_facts::has_leaving_task;
+use crate::leader::orchestrate::update_status::stops_first;
 use crate::store::{Change, Delta, Store};
 use candidates::Candidates;
 use failures::Failures;
@@ -273,7 +277,7 @@ impl Scheduler {
                 node,
                 "scheduler confirmed task can run on preassigned node",
             );
-        } else {
+        } else if !self.take_over(draft, &task) {
             why.change(None, failed_filter.flatten());
             explain(draft, &task, &why.to_string());
         }
@@ -351,12 +355,19 @@ impl Scheduler {
                 candidates = Candidates::new(self.scorer(example, draft));
                 continue;
             }
+            if task.inherited.is_some() && self.take_over(draft, &task) {
+                candidates = Candidates::new(self.scorer(example, draft));
+                continue;
+            }
             if awaits_predecessor(draft.store(), &task) {
                 self.pending.remove(id);
                 self.blocked.insert(id);
                 continue;
             }
             let Some(node) = candidates.take_best(self.scorer(example, draft)) else {
+                if self.take_over(draft, &task) {
+                    continue;
+                }
                 self.pending
                     .mark_unschedulable(key, Explanation::of(&self.loads, example));
                 return;
@@ -364,6 +375,56 @@ impl Scheduler {
             self.assign(draft, &task, node, "scheduler assigned task to node");
             candidates.put_back(self.scorer(example, draft), node);
         }
+    }
+
+    /// Assigns `task` to the node of the outdated task that it replaces, if it fits there in that task's place. The node
+    /// can then fetch the image while the old task still serves. Returns whether it did.
+    fn take_over(&mut self, draft: &mut Draft<'_>, task: &Task) -> bool {
+        let store = draft.store();
+        if task.desired_state != TaskState::Ready || is_task_outdated(store, task) {
+            return false;
+        }
+        // A task that should start first waits for the place that another replica is about to free.
+        let starts_first = store.service(task.service).is_some_and(|it| !stops_first(it));
+        if starts_first && has_leaving_task(store, task.service) {
+            return false;
+        }
+        let is_replaced = |old: &Arc<Task>| old.may_be_running() && is_task_outdated(store, old);
+        let Some(old) = Slot::of(task).tasks(store).into_iter().find(is_replaced) else {
+            return false;
+        };
+        let Some(node) = old
+            .node
+            .filter(|node| task.node.is_none_or(|bound| bound == *node))
+        else {
+            return false;
+        };
+        let without_old = NodeLoads::of_node_without(store, node, &[old.id]);
+        let Some((host, load)) = without_old.get(node) else {
+            return false;
+        };
+        let failed_filter = match waive_for_volumes(store, host, task) {
+            Some((host, task)) => filter::failed_filter(&host, load, &task),
+            None => filter::failed_filter(host, load, task),
+        };
+        if failed_filter.is_some() {
+            return false;
+        }
+        let generic = generic::claim(host, &load.generic, task).unwrap_or_default();
+        self.assign(
+            draft,
+            task,
+            node,
+            "scheduler assigned task to the place of the task that it replaces",
+        );
+        if let Some(assigned) = draft.store().task(task.id) {
+            draft.put_task(Task {
+                generic,
+                ..Task::clone(assigned)
+            });
+        }
+        self.set_task(task.id, draft.store().task(task.id));
+        true
     }
 
     /// Returns the node of the anonymous volumes that `task` inherits, if the task can use them there. A crash loop
@@ -435,12 +496,15 @@ impl Scheduler {
 /// Returns whether `task` could run on `node` at the same time as another task of its replica. A task with the desired
 /// state `Ready` waits for the retired tasks to end.
 fn would_overlap(store: &Store, task: &Task, node: NodeId) -> bool {
+    let starts_first = store.service(task.service).is_some_and(|it| !stops_first(it));
+    let may_start_beside = |other: &Task| starts_first && !needs_place_of(store, task, other);
     let others = store
         .slot_tasks(task.service, task.slot)
         .filter(|other| other.id != task.id);
-    others
-        .filter(|other| other.node == Some(node))
-        .any(|other| other.is_on_node() && (other.should_run() || task.desired_state != TaskState::Ready))
+    others.filter(|other| other.node == Some(node)).any(|other| {
+        other.is_on_node()
+            && (task.desired_state != TaskState::Ready || (other.should_run() && may_start_beside(other)))
+    })
 }
 
 /// Returns whether a stopping task may still hold ports or resources that `task` needs on the node of its anonymous

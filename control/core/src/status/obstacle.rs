@@ -164,6 +164,7 @@ fn is_scaling_down(store: &Store, service: &Service) -> bool {
 fn has_no_node(store: &Store, service: &Service) -> bool {
     // A service with a cluster-scoped volume has a node, or waits for one.
     service.spec.mode.is_global()
+        && !service.spec.is_stopped()
         && !store.has_cluster_volumes(&Task::sample(service, 0))
         && !store.service_tasks(service.id).any(|task| task.should_run())
         && eligible_nodes(store, service).is_empty()

@@ -1,27 +1,30 @@
 //! Decides how far a service or a stack is from its spec. Every command that waits displays this one status.
 
+mod culprit;
 mod replicas;
 mod stack;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::leader::orchestrate::outdated::is_task_outdated;
 use crate::status;
 
+pub use self::culprit::Culprit;
 pub use self::replicas::Replicas;
 pub use self::stack::{MemberRollout, StackRollout};
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::label::Dependency;
 use mesh_model::object::{
-    CanaryStage, EndedRun, ScheduleStatus, Service, Task, TaskCause, UpdateFailure, UpdateState, UpdateStatus,
+    CanaryStage, EndedRun, Retreat, ScheduleStatus, Service, Task, TaskCause, UpdateFailure, UpdateState,
+    UpdateStatus,
 };
 use mesh_model::time::Timestamp;
 use mesh_route::Route;
 
 use super::condition::is_published;
 use super::obstacle::Obstacle;
-use super::route_fault::{RouteFault, is_stopped};
+use super::route_fault::RouteFault;
 use crate::features::gateway::GatewayFault;
 use crate::leader::orchestrate::slot::Slot;
 use crate::leader::orchestrate::succession::start_grace;
@@ -101,6 +104,8 @@ pub enum Failure<'a> {
     Run(&'a EndedRun),
     /// Another change has replaced the awaited spec or run, or has removed the service.
     Superseded,
+    /// The revision has failed in this service, and the stack has returned to its earlier specs.
+    Retreated(&'a Retreat),
 }
 
 /// The view of a client that waits for its change. It also remembers the events that the store does not keep.
@@ -114,7 +119,8 @@ pub struct Observer {
     pub awaits_rebalance: bool,
     /// Number of tasks that a rebalance has moved.
     pub moved: Option<u32>,
-    failures: BTreeMap<Slot, u32>,
+    /// The failed tasks of each replica, up to [`FAILURES_MAX`].
+    failures: BTreeMap<Slot, BTreeSet<TaskId>>,
     killed: BTreeMap<TaskId, Arc<Task>>,
 }
 
@@ -137,7 +143,10 @@ impl Observer {
                     && !old.as_deref().is_some_and(ended_by_itself)
                     && !is_task_outdated(store, task)
                 {
-                    *self.failures.entry(Slot::of(task)).or_default() += 1;
+                    let failed = self.failures.entry(Slot::of(task)).or_default();
+                    if failed.len() < FAILURES_MAX as usize {
+                        failed.insert(task.id);
+                    }
                 }
             }
             Change::Service(Delta { old, new }) if self.awaits_rebalance => {
@@ -192,7 +201,7 @@ impl Observer {
         let keeps_failing = self
             .failures
             .iter()
-            .any(|(slot, count)| slot.service == service.id && *count >= FAILURES_MAX);
+            .any(|(slot, failed)| slot.service == service.id && failed.len() >= FAILURES_MAX as usize);
         let missing_listener = replicas.missing_listener(service);
         let overdue_listener = missing_listener
             .filter(|(task, _)| task.running_at.is_some_and(|at| now >= at + start_grace(task)));
@@ -246,7 +255,7 @@ impl Observer {
 /// Returns the reason why requests fail although all tasks of `service` serve.
 fn route_failure<'a>(store: &'a Store, service: &'a Service) -> Option<Failure<'a>> {
     if service.spec.uses_gateway()
-        && !is_stopped(service)
+        && !service.spec.is_stopped()
         && let Some(fault) = GatewayFault::of(store)
     {
         return Some(Failure::Gateway(fault));
@@ -274,6 +283,7 @@ impl Rollout<'_> {
             Failure::RolledBack(failure) => failure.task(),
             Failure::Task(task) | Failure::NotListening(task, _) => Some(task.id),
             Failure::Run(run) => run.task,
+            Failure::Retreated(retreat) => retreat.task,
             Failure::KeepsFailing => Some(
                 self.replicas
                     .all

@@ -1,7 +1,6 @@
 //! Decides why a route cannot serve, whatever the tasks of its service do. The rollout and the list of problems read it.
 
 use mesh_model::object::Service;
-use mesh_model::spec::ServiceMode;
 use mesh_route::Route;
 
 use crate::features::routes::{Disabled, disabled_reason};
@@ -22,7 +21,11 @@ impl<'a> RouteFault<'a> {
             return Some(Self::Disabled(reason));
         }
         let name = &route.options.forward_auth.as_ref()?.service;
-        is_stopped(store.service_by_name(name)?).then_some(Self::StoppedAuthenticator(name))
+        store
+            .service_by_name(name)?
+            .spec
+            .is_stopped()
+            .then_some(Self::StoppedAuthenticator(name))
     }
 
     /// Returns whether the route's authentication service has caused the fault. A route that names a port which the
@@ -43,7 +46,7 @@ impl<'a> RouteFault<'a> {
     /// Returns a route that `service` is meant to serve or has broken as its authentication service, and its fault.
     pub(super) fn of_service(store: &'a Store, service: &'a Service) -> Option<(&'a Route, Self)> {
         let with_fault = |route| Some((route, Self::of(store, route)?));
-        let routes = if is_stopped(service) {
+        let routes = if service.spec.is_stopped() {
             &[][..]
         } else {
             &service.spec.routing().routes[..]
@@ -55,9 +58,4 @@ impl<'a> RouteFault<'a> {
             .filter(|(_, fault)| fault.is_of_authenticator(store));
         own.chain(broken).next()
     }
-}
-
-/// Returns whether `service` is scaled to 0.
-pub(super) fn is_stopped(service: &Service) -> bool {
-    service.spec.mode == ServiceMode::Replicated { replicas: 0 }
 }

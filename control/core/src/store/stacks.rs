@@ -1,5 +1,6 @@
 //! The services and the revisions of each stack.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_model::id::ServiceId;
@@ -16,6 +17,21 @@ impl Store {
     ) -> impl DoubleEndedIterator<Item = &'a Arc<Revision>> + use<'a> {
         let keys = Revision::key_of(stack, 0)..=Revision::key_of(stack, u32::MAX);
         self.revisions.range(keys).map(|(_, revision)| revision)
+    }
+
+    /// Returns the newest revision of `stack`.
+    pub fn current_revision(&self, stack: &str) -> Option<&Arc<Revision>> {
+        self.revisions(stack).next_back()
+    }
+
+    /// Returns the revision `number` of `stack`, if it is kept.
+    pub fn revision(&self, stack: &str, number: u32) -> Option<&Arc<Revision>> {
+        self.revisions.get(&Revision::key_of(stack, number))
+    }
+
+    /// Returns the names of the stacks that have revisions, including removed stacks.
+    pub fn recorded_stacks(&self) -> BTreeSet<&str> {
+        self.revisions.values().map(|it| it.stack.as_str()).collect()
     }
 
     /// Returns the services that have the label of `stack`, whether or not a revision has them.

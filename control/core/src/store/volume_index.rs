@@ -42,6 +42,8 @@ fn reindex<O, T: Ord + Clone>(
 
 impl VolumeIndex {
     pub(super) fn update_service(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        // A one-off command borrows the volumes of a service, and must not change their scope.
+        let [old, new] = [old, new].map(|service| service.filter(|it| it.spec.one_off_of().is_none()));
         let [before, after] =
             [old, new].map(|service| service.map(|it| (&it.spec.task, &it.spec.labels, &it.kept_volumes)));
         if before != after {

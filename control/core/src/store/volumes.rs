@@ -68,7 +68,8 @@ impl Store {
         let live = self.volume_tasks(name).filter(|task| task.should_run());
         let services = self
             .volume_services(name)
-            .chain(live.filter_map(|task| self.service(task.service)));
+            .chain(live.filter_map(|task| self.service(task.service)))
+            .filter(|service| service.spec.one_off_of().is_none());
         services.map(|service| (service.id, service)).collect()
     }
 

@@ -8,6 +8,7 @@ use super::Service;
 use crate::balancing::Canary;
 use crate::canary_analysis::{Analysis, Verdict};
 use crate::id::TaskId;
+use crate::name::Name;
 use crate::time::Timestamp;
 
 /// The progress of a rolling update or rollback. It contains everything that a new leader needs to continue.
@@ -97,13 +98,17 @@ pub enum UpdateFailure {
     #[n(2)]
     #[error("because {0}")]
     Canary(#[n(0)] String),
+    /// The stack's revision has failed in this service.
+    #[n(3)]
+    #[error("because the release of {0} has failed")]
+    Revision(#[cbor(n(0), tag(60005))] Name),
 }
 
 impl UpdateFailure {
     pub fn task(&self) -> Option<TaskId> {
         match self {
             Self::TaskEnded(task) | Self::NotListening(task, _) => Some(*task),
-            Self::Canary(_) => None,
+            Self::Canary(_) | Self::Revision(_) => None,
         }
     }
 }

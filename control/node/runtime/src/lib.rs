@@ -38,8 +38,10 @@ mod live_mounts;
 pub mod logs;
 pub mod native;
 pub mod netns;
+pub mod one_off;
 pub mod restic;
 mod runtime;
+mod signal_handler;
 pub mod sockets;
 pub mod starvation;
 mod state_file;
@@ -59,7 +61,8 @@ pub use self::runtime::Runtime;
 /// Runs the helper process that `args` selects and returns its exit code, or returns `None` for a normal start.
 ///
 /// `args` includes the program name. The helpers are `PROGRAM shim`, `PROGRAM gate`, `PROGRAM init`,
-/// `PROGRAM debug`, `PROGRAM freeze`, `PROGRAM restic` and `PROGRAM whoami`. The program names `whoami` and
+/// `PROGRAM debug`, `PROGRAM freeze`, `PROGRAM one-off`,
+/// `PROGRAM restic` and `PROGRAM whoami`. The program names `whoami` and
 /// `/sbin/docker-init` also select a helper.
 ///
 /// Helpers are re-executions of the daemon's binary. A program that uses this crate must call this function at the
@@ -74,6 +77,7 @@ pub fn run_reexec(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> 
         return Some(native::init::main(args));
     }
     match args.next()?.to_str()? {
+        "one-off" => Some(one_off::main(args)),
         "debug" => Some(debug::helper::main(args)),
         "freeze" => Some(freezer::main(args)),
         "gate" => Some(docker::gate::main(args)),

@@ -28,6 +28,9 @@ use crate::health::HealthCheck;
 
 /// Path at which a container finds meshd's binary, if the container runs one of its helpers.
 pub(crate) const HELPER_PATH: &str = "/.mesh/gate";
+
+/// The words that precede a one-off command in the arguments of its container's main process.
+pub(crate) const HOLD_COMMAND: [&str; 3] = [HELPER_PATH, "one-off", "hold"];
 /// Highest signal number on Linux.
 pub(crate) const SIGNAL_MAX: i32 = 64;
 /// The first real-time signal that glibc makes available to programs.
@@ -123,6 +126,19 @@ impl TaskLaunch {
     /// Returns the inspected task if this is a debug container.
     pub fn debug_target(&self) -> Option<DebugTarget> {
         self.standalone?.debugs
+    }
+
+    /// Returns whether the task holds the container of a [one-off command](crate::one_off).
+    pub(crate) fn is_one_off(&self) -> bool {
+        self.standalone.is_none() && self.labels.contains_key(mesh_model::label::ONE_OFF)
+    }
+
+    /// Returns the arguments of the main process for the task's command `line`.
+    pub(crate) fn main_process(&self, mut line: Vec<String>) -> Vec<String> {
+        if self.is_one_off() && !line.is_empty() {
+            line.splice(..0, HOLD_COMMAND.map(str::to_owned));
+        }
+        line
     }
 
     /// Returns the task's hostname. As in Docker, the default is the first 12 characters of the container ID.

@@ -21,6 +21,7 @@ use crate::error::RuntimeError;
 use crate::grace_period::GracePeriod;
 use crate::native::clock::now;
 use crate::netns;
+use crate::signal_handler;
 use crate::sockets::Connections;
 use crate::task::{ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch};
 
@@ -80,15 +81,31 @@ impl<R: Record> TaskEntry<R> {
         stop_signal: i32,
         send: impl Fn(i32) -> Result<(), RuntimeError>,
     ) -> Result<Option<i32>, RuntimeError> {
-        match self.state() {
+        let pid = match self.state() {
             RunState::Prepared => return Ok(None),
             RunState::Exited { code } => return Ok(Some(code)),
-            RunState::Running { .. } => {}
-        }
+            RunState::Running { pid } => pid,
+        };
+        let mut may_be_lost = false;
         let left = self
             .grace
-            .begin(dir, self.record.parts().0.stop_grace_period, || send(stop_signal))?;
-        match timeout(left, self.exited()).await {
+            .begin(dir, self.record.parts().0.stop_grace_period, || {
+                let had_handler = signal_handler::exists(pid, stop_signal);
+                send(stop_signal)?;
+                may_be_lost = !had_handler && !signal_handler::exists(pid, stop_signal);
+                Ok(())
+            })?;
+        let exited = async {
+            if may_be_lost {
+                tokio::select! {
+                    code = self.exited() => return code,
+                    () = signal_handler::installed(pid, stop_signal) => {}
+                }
+                let _killed_after_grace_period = send(stop_signal);
+            }
+            self.exited().await
+        };
+        match timeout(left, exited).await {
             Ok(code) => Ok(Some(code)),
             Err(_) => self.kill(send).await.map(Some),
         }

@@ -131,6 +131,17 @@ fn unplaced_task_and_slow_start_name_their_cause() {
 fn slow_replacement_is_critical_if_no_task_serves() {
     for (replicas, expected) in [(1, &["critical service web service-unhealthy"][..]), (2, &[])] {
         let mut cluster = VirtualCluster::new(2, 1);
+        let id = start(&mut cluster, service_spec("web", replicas));
+        cluster
+            .update_service(id, |spec| spec.task.container.image = BAD.to_owned())
+            .unwrap();
+        // The old task stops once the new one is prepared.
+        let is_prepared = |it: &VirtualCluster| {
+            it.live(id)
+                .iter()
+                .any(|task| task.status.state == TaskState::Ready)
+        };
+        cluster.run_until(seconds(1), is_prepared).unwrap();
         cluster.set_image_behaviour(
             BAD,
             Behaviour {
@@ -138,10 +149,6 @@ fn slow_replacement_is_critical_if_no_task_serves() {
                 ..Behaviour::default()
             },
         );
-        let id = start(&mut cluster, service_spec("web", replicas));
-        cluster
-            .update_service(id, |spec| spec.task.container.image = BAD.to_owned())
-            .unwrap();
         cluster.run_for(seconds(20));
         assert_eq!(listed(&cluster), [""; 0]);
         cluster.run_for(seconds(20));
@@ -241,6 +248,8 @@ fn published_release_that_exits_is_not_ready() {
     let mut spec = service_spec("web", 1);
     spec.task.restart.condition = RestartCondition::OnFailure;
     spec.update.order = UpdateOrder::StopFirst;
+    // A paused update would restart the proven spec.
+    spec.update.failure_action = mesh_model::spec::FailureAction::Continue;
     spec.labels
         .extend([("mesh.http".to_owned(), "a.test:80".to_owned())]);
     let id = start(&mut cluster, spec);

@@ -22,6 +22,9 @@ use crate::http::response::hex;
 const EXPIRY_DEFAULT: Duration = Duration::from_hours(365 * 24);
 const EXPIRY_RANGE: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(10 * 365 * 24);
 
+/// Maximum number of stacks of one deployer.
+const STACKS_MAX: usize = 32;
+
 /// Handles `GET /mesh/v1/users`.
 ///
 /// Returns an array with one `User` for each user, sorted by name.
@@ -39,6 +42,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<Vec<Wire
             } else {
                 None
             },
+            more_stacks: user.more_stacks.clone(),
             fingerprint: hex(&user.fingerprint),
             created_at: time_text(user.created_at),
             expires_at: time_text(user.expires_at),
@@ -67,6 +71,15 @@ pub async fn add(
         }
         _ => return Err(ApiError::field("Role", "expected viewer, deployer or admin")),
     };
+    if request.stack.is_none() && !request.more_stacks.is_empty() || request.more_stacks.len() >= STACKS_MAX {
+        return Err(ApiError::field(
+            "MoreStacks",
+            format!("only a deployer has stacks, and at most {STACKS_MAX}"),
+        ));
+    }
+    for stack in &request.more_stacks {
+        service::name("MoreStacks", stack)?;
+    }
     let expiry = if request.expiry == 0 {
         EXPIRY_DEFAULT
     } else {
@@ -99,6 +112,7 @@ pub async fn add(
             fingerprint: issued.fingerprint,
             created_at,
             expires_at: created_at + expiry,
+            more_stacks: request.more_stacks.clone(),
         };
         let created = UserCreated {
             certificate: issued.pem,

@@ -79,6 +79,42 @@ impl<S: Send + Sync> FromRequestParts<S> for IsDeployer {
     }
 }
 
+/// The stacks of a deployer that has several. The list is empty for all other clients.
+pub struct DeployerStacks(Vec<String>);
+
+impl DeployerStacks {
+    /// The header that carries the comma-separated names to the leader.
+    pub const HEADER: &str = "mesh-deployer-stacks";
+
+    /// Returns whether a list may show an object of `stack` to the client.
+    pub fn admit(&self, stack: Option<&str>) -> bool {
+        self.0.is_empty() || self.0.iter().any(|own| Some(own.as_str()) == stack)
+    }
+
+    /// Returns all stacks of a deployer that has been admitted to `stack`.
+    pub fn with(&self, stack: &str) -> Vec<String> {
+        if self.0.is_empty() {
+            vec![stack.to_owned()]
+        } else {
+            self.0.clone()
+        }
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for DeployerStacks {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+        let names = parts
+            .headers
+            .get(Self::HEADER)
+            .map(|it| String::from_utf8_lossy(it.as_bytes()));
+        Ok(Self(
+            names.map_or_default(|it| it.split(',').map(str::to_owned).collect()),
+        ))
+    }
+}
+
 /// Returns all values of a query parameter that can be repeated.
 pub fn repeated(uri: &Uri, name: &str) -> Vec<String> {
     let all: Vec<(String, String)> = Query::try_from_uri(uri).map_or_default(|Query(all)| all);

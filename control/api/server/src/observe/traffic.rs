@@ -107,6 +107,16 @@ pub(crate) async fn map(
     }))
 }
 
+/// Returns everything that the nodes have counted, without the details for tasks and methods.
+pub(crate) async fn totals(api: &ClusterApi, owner: &Owner, store: &Store) -> ServiceMap {
+    let query = Query::Edges {
+        window: None,
+        services: None,
+    };
+    let (responses, warnings) = gather(api, owner, store, &query).await;
+    merge(store, responses, warnings)
+}
+
 /// Returns the traffic of the last minute from all callers to `port` of `service`, on the nodes that respond.
 pub(super) async fn to_port(
     api: &ClusterApi,

@@ -22,7 +22,7 @@ use super::route::{Access, Disclosure, Endless, Route, Scope};
 use crate::cluster::{ClusterBackend, audit};
 use crate::error::ApiError;
 use crate::http::body::discard_body;
-use crate::http::extract::{IsDeployer, Params};
+use crate::http::extract::{DeployerStacks, IsDeployer, Params};
 use crate::http::next::Next;
 use crate::http::{Credential, PeerUid};
 
@@ -44,8 +44,8 @@ pub struct Identity {
     pub access: Access,
     /// The user's name, or `None` for a client of a Unix socket.
     pub user: Option<Name>,
-    /// The stack of a deployer, whose rights come from [`Route::deployer`] instead of `access`.
-    pub stack: Option<String>,
+    /// The stacks of a deployer, whose rights come from [`Route::deployer`] instead of `access`. Empty for other roles.
+    pub stacks: Vec<String>,
 }
 
 impl Identity {
@@ -69,12 +69,12 @@ pub async fn authenticate(
         Credential::ApiSocket => Ok(Identity {
             access: Access::Admin,
             user: None,
-            stack: None,
+            stacks: Vec::new(),
         }),
         Credential::DiscoverySocket => Ok(Identity {
             access: Access::Discovery,
             user: None,
-            stack: None,
+            stacks: Vec::new(),
         }),
         Credential::Certificate(fingerprint) => {
             certificate_access(&cluster.manager()?.read().await?, &fingerprint)
@@ -96,15 +96,15 @@ pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Ident
             "the certificate of user {name} has expired; ask an admin for a new certificate"
         )));
     }
-    let (access, stack) = match &user.role {
-        UserRole::Deployer(stack) => (Access::Discovery, Some(stack.clone())),
-        UserRole::Viewer => (Access::Viewer, None),
-        UserRole::Admin => (Access::Admin, None),
+    let access = match &user.role {
+        UserRole::Deployer(_) => Access::Discovery,
+        UserRole::Viewer => Access::Viewer,
+        UserRole::Admin => Access::Admin,
     };
     Ok(Identity {
         access,
         user: Some(name.clone()),
-        stack,
+        stacks: user.stacks(),
     })
 }
 
@@ -129,10 +129,11 @@ pub async fn authorize(
 ) -> Result<Response, ApiError> {
     let identity = authenticate(cluster, credential).await;
     request.headers_mut().remove(IsDeployer::HEADER);
+    request.headers_mut().remove(DeployerStacks::HEADER);
     let identity = identity.and_then(|identity| {
-        match &identity.stack {
-            Some(stack) => deployer::admit(&cluster.manager()?.store(), stack, route, &mut request)?,
-            None => check(identity.access, route, &request)?,
+        match &identity.stacks[..] {
+            [] => check(identity.access, route, &request)?,
+            stacks => deployer::admit(&cluster.manager()?.store(), stacks, route, &mut request)?,
         }
         Ok(identity)
     });
@@ -148,7 +149,7 @@ pub async fn authorize(
         .or_else(|| request.extensions().get().cloned())
         .unwrap_or_default();
     owner.write_to(request.headers_mut());
-    let Identity { access, user, stack } = identity;
+    let Identity { access, user, stacks } = identity;
     let is_audited = route.audited.is_some();
     let is_logged =
         is_audited || !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
@@ -162,10 +163,10 @@ pub async fn authorize(
         tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
     }
     let serving = audit::serve_as(cluster, &user, is_audited, request, next);
-    let is_own = stack.is_some()
+    let is_own = !stacks.is_empty()
         && matches!(
             route.deployer,
-            Some(Scope::OwnStack | Scope::OwnService | Scope::OwnTask)
+            Some(Scope::OwnStack | Scope::OwnService | Scope::OwnTask | Scope::OwnRun)
         );
     if access == Access::Admin || is_own || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);

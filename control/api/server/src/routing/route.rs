@@ -110,6 +110,8 @@ pub enum Scope {
     OwnService,
     /// The path names one of that stack's tasks.
     OwnTask,
+    /// The path has the ID of the service or exec instance of one of that stack's one-off commands.
+    OwnRun,
 }
 
 /// A route's setting for whether responses to non-admin clients are redacted.

@@ -14,7 +14,7 @@ use super::exec_relay;
 use super::route::Access::{Discovery, Viewer};
 use super::route::Endless::{self, Always};
 use super::route::Route;
-use super::route::Scope::{Filtered, OwnService, OwnStack, OwnTask, Public};
+use super::route::Scope::{Filtered, OwnRun, OwnService, OwnStack, OwnTask, Public};
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::admin::{backup, certificates, port_test, swarm, upgrade, users};
@@ -63,7 +63,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .repeatable_if(services::has_name)
         .versioned(services::encode_spec),
     Route::new(GET, "/services/{id}", services::inspect, Leader).open_to(Discovery).deployer(OwnService),
-    Route::new(DELETE, "/services/{id}", services::remove, Leader),
+    Route::new(DELETE, "/services/{id}", services::remove, Leader).deployer(OwnRun),
     Route::new(POST, "/services/{id}/update", services::update, Leader).versioned(services::encode_spec),
     Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW).open_to(Viewer).verbatim()
         .deployer(OwnService),
@@ -142,10 +142,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
 
     // This node upgrades the client's HTTP connection to a raw stream, and relays the stream to `/exec/{id}/attach` on
     // the task's node.
-    Route::new(POST, "/exec/{id}/start", exec_relay::start, ThisNode).engine(IfExec).endless(Always),
+    Route::new(POST, "/exec/{id}/start", exec_relay::start, ThisNode).engine(IfExec).endless(Always).deployer(OwnRun),
     Route::new(POST, "/exec/{id}/attach", exec::attach, TaskNode(Exec)).streams_body(),
-    Route::new(POST, "/exec/{id}/resize", exec::resize, TaskNode(Exec)),
-    Route::new(GET, "/exec/{id}/json", exec::inspect, TaskNode(Exec)),
+    Route::new(POST, "/exec/{id}/resize", exec::resize, TaskNode(Exec)).deployer(OwnRun),
+    Route::new(GET, "/exec/{id}/json", exec::inspect, TaskNode(Exec)).deployer(OwnRun),
 
     Route::new(GET, "/volumes", volumes::list, ThisNode).open_to(Viewer),
     Route::new(POST, "/volumes/create", volumes::create, ThisNode),
@@ -245,6 +245,16 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .repeatable_if(|_| false),
     Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stacks::rollback, Leader).deployer(OwnStack)
         .repeatable_if(|_| false),
+    Route::new(DELETE, "/mesh/v1/stacks/{name}", stacks::lifecycle::remove, Leader),
+    Route::new(POST, "/mesh/v1/stacks/{name}/stop", stacks::lifecycle::stop, Leader).deployer(OwnStack),
+    Route::new(POST, "/mesh/v1/stacks/{name}/start", stacks::lifecycle::start, Leader).deployer(OwnStack),
+    Route::new(GET, "/mesh/v1/stacks/{name}/env", stacks::variables::read, Leader).deployer(OwnStack),
+    // The variables can select an admin's files and a node's directories, so a deployer cannot change them.
+    Route::new(POST, "/mesh/v1/stacks/{name}/env", stacks::variables::change, Leader),
+    Route::new(POST, "/mesh/v1/stacks/{name}/run", stacks::run::run, Leader).takes_stack().endless(Always).deployer(OwnStack)
+        .repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/secrets/{id}/rotate", secrets_and_configs::rotate::<SecretKind>, Leader).repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/configs/{id}/rotate", secrets_and_configs::rotate::<ConfigKind>, Leader).repeatable_if(|_| false),
     Route::new(GET, "/mesh/v1/stacks/{name}/images", stacks::images::list, Leader).deployer(OwnStack),
     Route::new(POST, "/mesh/v1/stacks/{name}/images", stacks::images::upload, Leader).streams_body().deployer(OwnStack),
     Route::new(GET, "/mesh/v1/stacks/{name}/sole-copies", stacks::images::sole_copies, Leader).deployer(OwnStack),

@@ -154,12 +154,12 @@ pub async fn prune(api: &DockerApi, stack: &str, limit: usize) -> Result<(), Api
     Ok(())
 }
 
-/// Fails if `image` has a digest that `stack` has neither used nor uploaded, and that its repository does not have. Nodes
+/// Fails if `image` has a digest that none of the `stacks` has used or uploaded, and that its repository does not have. Nodes
 /// find an image by its digest alone, so any other digest could be that of another stack's image.
 pub async fn check_origin(
     api: &DockerApi,
     store: &Store,
-    stack: &str,
+    stacks: &[String],
     image: &str,
     login: Option<Login>,
 ) -> Result<(), ApiError> {
@@ -167,21 +167,25 @@ pub async fn check_origin(
         return Ok(());
     };
     let has_digest = |known: &str| known.split_once('@').is_some_and(|(_, it)| it == digest);
-    let is_used = store
-        .stack_services(stack)
-        .any(|it| has_digest(&it.spec.task.container.image))
-        || store.revisions(stack).any(|it| {
-            it.members
+    for stack in stacks {
+        let deployed = store.stack_services(stack).map(|it| &it.spec);
+        let recorded = store
+            .revisions(stack)
+            .flat_map(|it| &it.members)
+            .map(|it| &it.spec);
+        let is_used = deployed
+            .chain(recorded)
+            .any(|it| has_digest(&it.task.container.image));
+        if is_used
+            || of_stack(api, stack)
+                .await?
                 .iter()
-                .any(|it| has_digest(&it.spec.task.container.image))
-        });
-    if is_used
-        || of_stack(api, stack)
-            .await?
-            .iter()
-            .any(|it| it.id.to_string() == digest)
-        || look_up(image, login, LOOKUP_TIMEOUT).await.is_ok()
-    {
+                .any(|it| it.id.to_string() == digest)
+        {
+            return Ok(());
+        }
+    }
+    if look_up(image, login, LOOKUP_TIMEOUT).await.is_ok() {
         return Ok(());
     }
     Err(Refusal::NeedsAdmin {

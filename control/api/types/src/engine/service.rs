@@ -184,6 +184,25 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Returns a warning for each route of `services` whose authentication service is not among them.
+    pub fn missing_auth_warnings(services: &[&Self]) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for spec in services {
+            for route in &spec.routing().routes {
+                if let Some(auth) = &route.options.forward_auth
+                    && services.iter().all(|it| it.name != auth.service)
+                {
+                    warnings.push(format!(
+                        "warning: without the authentication service {}, route {route} of service {} responds with \
+                         status 503",
+                        auth.service, spec.name
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
     pub fn image(&self) -> &str {
         self.task_template
             .container_spec

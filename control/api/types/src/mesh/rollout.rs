@@ -89,6 +89,8 @@ pub struct ReplicaProgress {
     pub state: String,
     /// The reason why the task is not running, or an empty string.
     pub error: String,
+    /// Whether the task waits for the download of its image.
+    pub is_downloading: bool,
     /// Whether the task has the spec and serves.
     pub is_ready: bool,
 }

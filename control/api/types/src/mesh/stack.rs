@@ -1,20 +1,21 @@
 //! Types for the `/mesh/v1/stacks` endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Rollout, RolloutReason, RolloutState};
 use crate::blank;
+use crate::engine::container::ExecCreate;
 use crate::engine::content::{Base64, ContentSpec};
 use crate::engine::network::NetworkCreate;
-use crate::engine::service::ServiceSpec;
+use crate::engine::service::{Service, ServiceSpec};
 
 /// The objects of a stack, for its plan or deployment.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackRequest {
-    /// The networks to create, in the request format of `POST /networks/create`.
+    /// The stack's networks, in the request format of `POST /networks/create`. Those that do not exist are created.
     pub networks: Vec<NetworkCreate>,
     /// The new value of `Attachable` for existing networks, by name.
     pub attachable: BTreeMap<String, bool>,
@@ -35,6 +36,129 @@ pub struct StackRequest {
     pub services: Vec<ServiceSpec>,
     /// The settings for each service's image, by service name.
     pub images: BTreeMap<String, ImageLookup>,
+    /// The `ServiceFacts` of each service, by service name.
+    pub facts: BTreeMap<String, ServiceFacts>,
+    /// The meaning of the files, `compose` or `swarm`. Without it, the services' labels apply as they are.
+    pub dialect: Option<StackDialect>,
+    /// Another stack whose tested images the services get.
+    pub images_from: Option<String>,
+    /// Digests of the client's notices about the files. The next `StackStatus` returns them.
+    pub notices: BTreeSet<u32>,
+}
+
+/// The meaning of a stack's files: `compose` or `swarm`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StackDialect {
+    Compose,
+    Swarm,
+}
+
+/// The parts of a service's definition in a Compose file that its spec lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceFacts {
+    /// An identifier of the build context, if a `build` section produces the image.
+    pub build_context: Option<String>,
+    /// Whether the image's name is derived from the names of the stack and the service.
+    pub has_generated_image_name: bool,
+    /// Whether the service has a `pull_policy`.
+    pub has_pull_policy: bool,
+    /// The ports under `expose`.
+    pub exposed_ports: Vec<u16>,
+}
+
+/// The creation or change of a stack's network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PlannedNetwork {
+    /// The network's name.
+    pub name: String,
+    /// The new value of `Attachable` for an existing network, or `null` if the network is created.
+    pub attachable: Option<bool>,
+}
+
+/// The result of the removal of a stack, or of its plan.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRemoval {
+    /// The removed objects, each as `KIND NAME`.
+    pub removed: Vec<String>,
+    /// One message for each object that stays, because something else uses it.
+    pub failures: Vec<String>,
+    /// The IDs of the removed services.
+    #[serde(rename = "ServiceIDs")]
+    pub service_ids: Vec<String>,
+    /// The stack's volumes that no other service mounts. The request does not remove them.
+    pub volumes: Vec<String>,
+    /// Whether a rollback can bring the stack back.
+    pub keeps_history: bool,
+    /// Whether the request changes nothing.
+    pub is_unchanged: bool,
+}
+
+/// The result of stopping or starting a stack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackSwitch {
+    /// The names of the changed services.
+    pub services: Vec<String>,
+    /// Messages for the user.
+    pub warnings: Vec<String>,
+}
+
+/// A change of a stack's variables.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackVariablesChange {
+    /// The variables to add or replace, by name.
+    pub set: BTreeMap<String, String>,
+    /// The names of the variables to remove.
+    pub unset: Vec<String>,
+}
+
+/// A one-off command.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRunRequest {
+    /// The full name of the service whose settings the command gets.
+    pub service: String,
+    /// The command in the request format of `POST /containers/ID/exec`. `Cmd` follows the entry point, and can be empty.
+    pub exec: ExecCreate,
+    /// The program that replaces the entry point.
+    pub entrypoint: Option<String>,
+    /// A `StackRequest` with only that service, if the stack does not have it.
+    pub definition: Option<StackRequest>,
+}
+
+/// The state of a one-off command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRun {
+    /// The ID of the temporary service.
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    /// The exec instance that runs the command, once the container is ready.
+    #[serde(rename = "ExecID")]
+    pub exec_id: Option<String>,
+    /// The reason why the container is not ready yet, if there is one.
+    pub waiting: String,
+    /// The reason why the command cannot run. The stream ends after it.
+    pub error: Option<String>,
+}
+
+/// The result of the rotation of a secret or config.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Rotated {
+    /// The name of the new version.
+    pub name: String,
+    /// The services that get the new version, as they were before, in the format of `GET /services/ID`.
+    pub services: Vec<Service>,
+    /// Whether ACME uses the new version for DNS.
+    pub is_used_by_acme: bool,
+    /// Messages for the user.
+    pub warnings: Vec<String>,
 }
 
 /// The settings of a deployment or rollback.
@@ -77,6 +201,12 @@ pub struct StackPlan {
     /// The digests that registries have reported for the services' tags, by service name.
     #[serde(skip_serializing_if = "blank")]
     pub registry_digests: BTreeMap<String, String>,
+    /// One `PlannedNetwork` for each network that is created or changed.
+    pub networks: Vec<PlannedNetwork>,
+    /// In a plan, a description of each observed connection that the change would block.
+    pub blocked: Vec<String>,
+    /// In a plan, the messages of the check against the observed traffic.
+    pub traffic_notes: Vec<String>,
     /// The version of each secret that the services would use.
     pub secrets: Vec<PlannedContent>,
     /// The version of each config that the services would use.
@@ -85,8 +215,10 @@ pub struct StackPlan {
     pub services: Vec<PlannedService>,
     /// The pruned services, and the secrets and configs that no revision needs any more, each as `KIND NAME`.
     pub removed: Vec<String>,
-    /// Messages for the user.
+    /// Messages for the user. A deployment omits those that also applied before it.
     pub warnings: Vec<String>,
+    /// Messages about settings that give way in every deployment of these files.
+    pub notices: Vec<String>,
     /// The number of the stack's current revision after the change.
     pub revision: u32,
     /// The revision that a rollback has restored.
@@ -113,6 +245,26 @@ pub struct StackStatus {
     pub is_rolled_back: bool,
     /// Whether the client has the deployer role.
     pub is_deployer: bool,
+    /// A `StackRetreat` if the current revision has failed, and its services have been returned together.
+    pub retreat: Option<StackRetreat>,
+    /// Whether `meshctl stack stop` has stopped the services.
+    pub is_stopped: bool,
+    /// The `Notices` of the current revision's request.
+    pub notices: BTreeSet<u32>,
+    /// The cluster version. A meshd that leaves parts of a deployment's plan to its client omits this.
+    pub cluster_version: Option<u16>,
+}
+
+/// The automatic return of a failed revision's services.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRetreat {
+    /// The service that has failed.
+    pub culprit: String,
+    /// The reason why each service that keeps the failed revision does so, by service name.
+    pub stays: BTreeMap<String, String>,
+    /// The jobs that had already started with the failed revision.
+    pub ran: Vec<String>,
 }
 
 /// One deployment or rollback.
@@ -133,6 +285,8 @@ pub struct StackRevision {
     pub parent: Option<u32>,
     /// Whether the revision had failed, or had not proved itself, when the next one replaced it.
     pub was_abandoned: bool,
+    /// Whether the revision records the removal of the stack.
+    pub is_removal: bool,
     /// The images, with their digests.
     pub images: Vec<String>,
     /// The names of the secrets.
@@ -200,7 +354,7 @@ pub enum ServiceEffect {
     RunsJob,
     /// The job is unchanged, but runs again because it has failed.
     RetriesJob,
-    /// Replicas that have used up their restart attempts start again.
+    /// Replicas that were stopped, or have used up their restart attempts, start again.
     RestartsTasks,
     /// The spec stays the same, and the deployment takes over an update that is a canary or has not started.
     ContinuesUpdate,

@@ -11,7 +11,7 @@ use mesh_model::object::Revision;
 use mesh_model::spec::ServiceSpec;
 
 use super::{Deployment, deployer};
-use crate::command::content::{create_content, remove_content, update_content};
+use crate::command::content::{create_content, next_version, remove_content, update_content};
 use crate::command::refusal::Refusal;
 use crate::store::{ContentKind, Store};
 
@@ -61,10 +61,7 @@ impl Deployment<'_> {
             }
         }
         if let Some(newest) = versions.keys().next_back() {
-            let name = format!("{}.v{}", spec.name, u64::from(*newest) + 1);
-            spec.name = name
-                .parse()
-                .map_err(|error| Refusal::invalid("name", format!("{name}: {error}")))?;
+            spec.name = next_version(spec.name.as_str(), *newest)?;
         }
         let name = spec.name.to_string();
         let (id, transaction) = create_content::<K>(&store, spec, self.now, self.entropy)?;

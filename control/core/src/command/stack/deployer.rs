@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use mesh_model::content::{Content, split_version};
 use mesh_model::id::{ConfigKind, SecretKind};
 use mesh_model::image::repository;
-use mesh_model::label::{IF_STATELESS, STACK, STACK_IMAGE};
+use mesh_model::label::{IF_STATELESS, SHARED_MOUNTS, STACK, STACK_IMAGE};
 use mesh_model::object::{Member, Service};
 use mesh_model::spec::{ContainerSpec, Mount, MountSource, SecurityOptions, ServiceMode, ServiceSpec};
 
-use super::{Deployment, Problem, of_service};
+use super::{Deployment, OneOff, Problem, of_service};
 use crate::command::refusal::Refusal;
 use crate::command::validate;
 use crate::store::{ContentKind, Key, Object, Store, Write};
@@ -108,6 +108,28 @@ pub(super) fn check(deployment: &Deployment<'_>) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Returns whether a deployer may give `service` other code or settings.
+pub fn may_change(service: &ServiceSpec) -> bool {
+    !reaches_node(&service.task.container)
+}
+
+/// Fails unless a deployer may run `command` like the service `name`, which is `deployed` if its stack has it.
+pub(super) fn check_one_off(
+    deployed: Option<&ServiceSpec>,
+    name: &str,
+    command: &OneOff,
+) -> Result<(), Refusal> {
+    let action = match deployed {
+        None => format!("run service {name}, which the stack does not have"),
+        Some(spec) if !may_change(spec) => {
+            format!("run a command in service {name}, which has access to its node or an external volume")
+        }
+        Some(_) if command.user.is_some() => format!("change the user of service {name}"),
+        Some(_) => return Ok(()),
+    };
+    Err(Refusal::NotForDeployers { action })
+}
+
 /// Fails unless the secret or config `name` exists, and all its versions have the label of `stack`.
 pub(super) fn check_owner<K: ContentKind>(store: &Store, stack: &str, name: &str) -> Result<(), Refusal> {
     let versions = K::table(store).versions(name);
@@ -159,7 +181,9 @@ fn check_service(
     declared: &BTreeSet<Key>,
 ) -> Result<(), Refusal> {
     let name = &new.name;
-    let old = &own_service(store, stack, name.as_str(), &new.task.container.image)?.spec;
+    let old = &own_service(store, stack, name.as_str(), &new.task.container.image)?
+        .spec
+        .started();
     let mut allowed = ServiceSpec {
         registry_login: new.registry_login.clone(),
         ..old.clone()
@@ -200,7 +224,7 @@ fn check_service(
         .clone_from(&new.task.placement.platforms);
     allowed.update = new.update;
     allowed.rollback = new.rollback;
-    for key in [STACK_IMAGE, IF_STATELESS] {
+    for key in [STACK_IMAGE, IF_STATELESS, SHARED_MOUNTS] {
         allowed.labels.edit(|labels| drop(labels.remove(key)));
         allowed
             .labels

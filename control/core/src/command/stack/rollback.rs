@@ -7,14 +7,17 @@ use mesh_model::spec::{SecretReference, ServiceSpec};
 
 use super::{Deployment, Effect, Plan, Problem, of_service};
 use crate::command::refusal::Refusal;
+use crate::features::data::ownership::may_have_run;
 use crate::features::{access, policy};
+use crate::leader::orchestrate::dependencies::current_tasks;
 use crate::leader::orchestrate::spec_change::check_references;
 use crate::status::finished_replicas;
 use crate::store::Store;
 
 impl Deployment<'_> {
     /// Deploys the revision `to` again, or else the [parent](Revision::parent) of the current revision. The current
-    /// restrictions of access and the current secrets stay, and no job or finished service runs again.
+    /// restrictions of access and the current secrets stay, and no job or finished service runs again. A stack that
+    /// was removed returns as it was then.
     ///
     /// Fails as [`Self::deploy`] does, and if the revision is not kept or needs a deleted secret or config. Also
     /// fails if the kept restrictions are all that the rollback would have changed.
@@ -28,21 +31,27 @@ impl Deployment<'_> {
         let current =
             current.ok_or_else(|| refuse("it has no revisions; only `meshctl stack deploy` records them"))?;
         let choose = format!("choose one from `meshctl stack history {stack}` with --to");
+        let default = if current.removal.is_some() {
+            Some(current.number)
+        } else {
+            current.parent
+        };
         let number = to
-            .or(current.parent)
+            .or(default)
             .ok_or_else(|| refuse(&format!("no earlier revision has worked; {choose}")))?;
         let target = self.before.revisions(stack).find(|it| it.number == number);
         let target = target.ok_or_else(|| refuse(&format!("revision {number} is not kept; {choose}")))?;
-        let (mut members, mut keeps_access) = (Vec::new(), false);
+        if let Some(removal) = &current.removal {
+            self.restore_objects(removal)?;
+        }
+        let mut members = Vec::new();
+        let mut keeps_access = false;
         for member in &target.members {
             let name = &member.spec.name;
-            let Some(member) = self
+            let member = self
                 .restored(member, current, &mut keeps_access)
-                .map_err(of_service(name))?
-            else {
-                continue;
-            };
-            check_references(self.before, &member.spec.task).map_err(|refusal| {
+                .map_err(of_service(name))?;
+            check_references(self.store(), &member.spec.task).map_err(|refusal| {
                 refuse(&format!(
                     "service {name} of revision {number} needs something that was deleted ({refusal})"
                 ))
@@ -59,6 +68,7 @@ impl Deployment<'_> {
             commit,
             parent: target.parent,
             restores: Some(number),
+            notices: target.notices.clone(),
             ..Revision::default()
         })?;
         if may_be_futile
@@ -76,33 +86,36 @@ impl Deployment<'_> {
         Ok(plan)
     }
 
-    /// Returns `member` with the parts that a rollback leaves as they are, or `None` for a job that no longer exists.
+    /// Returns `member` with the parts that a rollback leaves as they are.
     /// Sets `keeps_access` if the result has other restrictions than `member`.
     fn restored(
         &mut self,
         member: &Member,
         revision: &Revision,
         keeps_access: &mut bool,
-    ) -> Result<Option<Member>, Refusal> {
-        let store = self.before;
+    ) -> Result<Member, Refusal> {
+        let store = &self.store().clone();
         let name = &member.spec.name;
         let warnings = &mut self.plan.warnings;
         let service = store
             .service_by_name(name.as_str())
             .filter(|it| it.spec.stack() == member.spec.stack());
-        let is_job = member.spec.mode.is_job() && member.spec.labels.parsed().schedule.is_none();
         let is_changed = service.is_none_or(|it| member.applied_to(&it.spec) != it.spec);
-        if is_changed && (is_job || service.is_some_and(|it| has_finished(store, it, member))) {
-            let what = if is_job {
-                "is a job, which"
-            } else {
-                "has finished, and"
-            };
-            warnings.push(format!("{name} {what} is neither undone nor run again"));
-            return Ok(service.map(|it| Member {
-                spec: it.spec.clone(),
-                ..*member
-            }));
+        if let Some(service) = service.filter(|_| is_changed) {
+            if has_finished(store, service, member) {
+                warnings.push(format!(
+                    "{name} has finished, and is neither undone nor run again"
+                ));
+                return Ok(Member {
+                    spec: service.spec.clone(),
+                    ..*member
+                });
+            }
+            if has_run_job(store, service) {
+                warnings.push(format!(
+                    "{name} is a job that has already run, and is neither undone nor run again"
+                ));
+            }
         }
         let mut spec = member.spec.clone();
         let recorded = || {
@@ -128,12 +141,20 @@ impl Deployment<'_> {
             }
         }
         warnings.extend(access::rollback_warnings(&member.spec, &spec));
-        Ok(Some(Member { spec, ..*member }))
+        Ok(Member { spec, ..*member })
     }
 }
 
-/// Returns whether `service` has exited successfully, unless `member` is known to have been a server.
-fn has_finished(store: &Store, service: &Service, member: &Member) -> bool {
+/// Returns whether `service` is a job without a schedule that has started with its current spec.
+pub(super) fn has_run_job(store: &Store, service: &Service) -> bool {
+    service.runs_on_update() && current_tasks(store, service).any(may_have_run)
+}
+
+/// Returns whether `service` is not a job and has exited successfully, unless `member` is known to have been a server.
+pub(super) fn has_finished(store: &Store, service: &Service, member: &Member) -> bool {
+    if service.spec.mode.is_job() {
+        return false;
+    }
     let spec = member.applied_to(&service.spec).task;
     let last = store
         .service_tasks(service.id)

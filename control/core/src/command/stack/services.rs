@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_model::label::{Declared, Routes, route_option};
-use mesh_model::object::{Member, ObjectKind, Revision, Service, UpdateState};
+use mesh_model::object::{Member, ObjectKind, Revision, Service, UpdateFailure, UpdateState};
 use mesh_model::port::PublishMode;
 use mesh_model::spec::{ServiceMode, ServiceSpec};
 
@@ -14,7 +14,7 @@ use crate::command::service::{check_replacement, create_service, replace_spec, r
 use crate::command::share_volume;
 use crate::features::data::ReplicaVolume;
 use crate::features::data::directory::remember_pins;
-use crate::leader::orchestrate::spec_change::is_unreleased;
+use crate::leader::orchestrate::spec_change::{is_unreleased, without_run};
 use crate::status::failed_task;
 use crate::store::{Expect, Key, Object, Store, Transaction, Write};
 
@@ -29,10 +29,20 @@ pub enum Effect {
     RunsJob,
     /// The job is unchanged, but runs again because it has failed.
     RetriesJob,
-    /// Replicas that have used up their restart attempts start again.
+    /// Replicas that were stopped, or have used up their restart attempts, start again.
     RestartsTasks,
     /// The spec stays the same, and the deployment takes over an unfinished update.
     ContinuesUpdate,
+}
+
+/// The reason why a service gets the spec of a member.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Direction {
+    Forward,
+    /// The user has requested a rollback.
+    Back,
+    /// The revision has failed.
+    Retreat(UpdateFailure),
 }
 
 impl Deployment<'_> {
@@ -67,14 +77,7 @@ impl Deployment<'_> {
         for orphan in services.filter(|it| revision.member(it.spec.name.as_str()).is_none()) {
             let name = &orphan.spec.name;
             if self.options.prune {
-                self.write(Write::Delete {
-                    key: Key::Service(orphan.id),
-                    expect: Expect::Any,
-                })?;
-                if let Some(write) = remember_pins(self.store(), orphan) {
-                    self.write(write)?;
-                }
-                self.plan.removed.push((ObjectKind::Service, name.to_string()));
+                self.delete_service(orphan)?;
                 continue;
             }
             for Member { spec, .. } in &revision.members {
@@ -88,10 +91,25 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    /// Removes the constraints that `revision` changes from the services that mount volumes. Each gets its new ones when it
+    /// Removes `service`, and remembers the nodes of its directories.
+    pub(super) fn delete_service(&mut self, service: &Service) -> Result<(), Refusal> {
+        self.write(Write::Delete {
+            key: Key::Service(service.id),
+            expect: Expect::Any,
+        })?;
+        if let Some(write) = remember_pins(self.store(), service) {
+            self.write(write)?;
+        }
+        self.plan
+            .removed
+            .push((ObjectKind::Service, service.spec.name.to_string()));
+        Ok(())
+    }
+
+    /// Removes the constraints that `members` change from the services that mount volumes. Each gets its new ones when it
     /// is written, so that only the final constraints must leave a node for all services of a volume.
-    pub(super) fn lift_constraints(&mut self, revision: &Revision) -> Result<(), Refusal> {
-        for Member { spec, .. } in &revision.members {
+    pub(super) fn lift_constraints(&mut self, members: &[Member]) -> Result<(), Refusal> {
+        for Member { spec, .. } in members {
             if let Some(old) = self.before.service_by_name(spec.name.as_str())
                 && old.spec.task.placement.constraints != spec.task.placement.constraints
                 && old.spec.task.node_volumes().next().is_some()
@@ -139,17 +157,13 @@ impl Deployment<'_> {
 
     /// Adds `transaction`, whose first write is a service. That service follows the pruned services whose data it takes.
     fn add_service(&mut self, mut transaction: Transaction) -> Result<(), Refusal> {
-        if let Some(Write::Put {
-            object: Object::Service(service),
+        if let Some(Service {
+            spec,
+            release,
+            directory_pins,
             ..
-        }) = transaction.writes.first_mut()
+        }) = first_service(&mut transaction)
         {
-            let Service {
-                spec,
-                release,
-                directory_pins,
-                ..
-            } = Arc::make_mut(service);
             release
                 .predecessors
                 .retain(|id| self.before.service_tasks(*id).next().is_some());
@@ -185,12 +199,51 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    pub(super) fn put_service(&mut self, member: &Member, is_rollback: bool) -> Result<Effect, Refusal> {
+    /// Creates the service of `member`. A service that returns after its stack's removal gets its anonymous volumes back.
+    fn create(&mut self, member: &Member, direction: &Direction) -> Result<(), Refusal> {
         let store = &self.plan.store;
-        let Some(old) = self.before.service_by_name(member.spec.name.as_str()) else {
-            let (_, transaction) = create_service(store, member.spec.clone(), self.now, self.entropy)?;
-            return self.add_service(transaction).map(|()| Effect::Created);
+        let (_, mut transaction) = create_service(store, member.spec.clone(), self.now, self.entropy)?;
+        if let Some(service) = first_service(&mut transaction).filter(|_| *direction != Direction::Forward) {
+            *service = without_run(store, None, service.clone(), self.now);
+            let removal = self
+                .before
+                .current_revision(&self.options.stack)
+                .and_then(|it| it.removal.as_ref());
+            service.kept_volumes = removal.and_then(|it| it.kept_volumes.get(&member.spec.name).cloned());
+        }
+        self.add_service(transaction)
+    }
+
+    /// Builds the transaction that returns `old` to the earlier `spec`, without running a job.
+    fn restore(
+        &self,
+        old: &Service,
+        mut spec: ServiceSpec,
+        direction: &Direction,
+    ) -> Result<Transaction, Refusal> {
+        let store = self.store();
+        check_replacement(store, old, &mut spec)?;
+        let returning = Service {
+            previous_spec: Some(Box::new(spec)),
+            ..old.clone()
         };
+        let failure = match direction {
+            Direction::Retreat(failure) => Some(failure.clone()),
+            Direction::Forward | Direction::Back => None,
+        };
+        let mut transaction = restore_previous(store, &returning, failure, self.now)?;
+        if let Some(service) = first_service(&mut transaction) {
+            *service = without_run(store, Some(old), service.clone(), self.now);
+        }
+        Ok(transaction)
+    }
+
+    pub(super) fn put_service(&mut self, member: &Member, direction: &Direction) -> Result<Effect, Refusal> {
+        let is_rollback = *direction != Direction::Forward;
+        let Some(old) = self.before.service_by_name(member.spec.name.as_str()) else {
+            return self.create(member, direction).map(|()| Effect::Created);
+        };
+        let store = &self.plan.store;
         let mut spec = member.applied_to(&old.spec);
         if member.keeps_scale && spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
             self.plan.warnings.push(format!(
@@ -204,15 +257,7 @@ impl Deployment<'_> {
             && failed_task(store, old).is_some();
         spec.task.force_update = spec.task.force_update.wrapping_add(retries_job.into());
         let transaction = if is_rollback && spec != old.spec {
-            check_replacement(store, old, &mut spec)?;
-            restore_previous(
-                store,
-                &Service {
-                    previous_spec: Some(Box::new(spec)),
-                    ..Service::clone(old)
-                },
-                self.now,
-            )?
+            self.restore(old, spec, direction)?
         } else {
             replace_spec(store, old, spec, self.now)?
         };
@@ -225,6 +270,17 @@ impl Deployment<'_> {
             self.add_service(transaction)?;
         }
         Ok(effect)
+    }
+}
+
+/// Returns the service that the first write of `transaction` stores.
+pub(super) fn first_service(transaction: &mut Transaction) -> Option<&mut Service> {
+    match transaction.writes.first_mut()? {
+        Write::Put {
+            object: Object::Service(service),
+            ..
+        } => Some(Arc::make_mut(service)),
+        _ => None,
     }
 }
 
@@ -247,7 +303,9 @@ fn effect(store: &Store, old: &Service, transaction: &Transaction) -> Effect {
         Effect::RunsJob
     } else if starts_update && !(is_same && old.canary().is_some()) {
         Effect::ReplacesTasks
-    } else if others.iter().any(|it| matches!(it.key(), Some(Key::Task(_)))) {
+    } else if old.spec.labels.parsed().stopped_scale.is_some()
+        || others.iter().any(|it| matches!(it.key(), Some(Key::Task(_))))
+    {
         Effect::RestartsTasks
     } else if !is_same || !others.is_empty() {
         Effect::KeepsTasks

@@ -88,7 +88,7 @@ pub(crate) fn with_directory_pin(store: &Store, task: &Task) -> Option<Service> 
 /// Returns the write that remembers the pins of `service`, which is about to be removed. A later service with the
 /// same directories then finds the node that has used them last.
 pub(crate) fn remember_pins(store: &Store, service: &Service) -> Option<Write> {
-    if service.directory_pins.is_empty() || !has_inventory(store) {
+    if service.directory_pins.is_empty() || !has_inventory(store) || service.spec.one_off_of().is_some() {
         return None;
     }
     let mut cluster = Cluster::clone(store.cluster()?);

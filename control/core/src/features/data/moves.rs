@@ -6,7 +6,7 @@
 //! | [`MovePhase`] | Work | Done by |
 //! |---|---|---|
 //! | `Copying`, `Syncing`, `Finishing` | Copy the data and mark the unused copy stale | `mesh_manager::jobs::volume_mover` |
-//! | `Stopping` | Prepare the next task and stop the running task | `orchestrate/slot_reconciler.rs` |
+//! | `Stopping` | Prepare the next task and stop the running task | `orchestrate/volume_switch.rs` |
 //! | `Verifying` | Wait until the tasks are healthy, and move the volumes back if they are not | This module |
 //! | Any | Start the move, end `Stopping`, and abandon a move that cannot succeed | This module |
 

@@ -47,7 +47,7 @@ fn selected_scope(store: &Store, service: &Service, name: &str) -> Option<Volume
 }
 
 /// Returns the maximum number of tasks that a service with `spec` runs at once on one node.
-pub(super) fn concurrency(spec: &ServiceSpec) -> u32 {
+pub(crate) fn concurrency(spec: &ServiceSpec) -> u32 {
     match spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
         ServiceMode::ReplicatedJob {
@@ -109,7 +109,7 @@ pub(super) fn new_volume(store: &Store, name: &str) -> Volume {
 /// that is made for one, or cannot run on the same node as those services.
 pub(crate) fn declare(store: &Store, service: &Service) -> Result<Vec<Write>, Refusal> {
     check_new_options(store, service)?;
-    if service.spec.task.node_volumes().next().is_none() {
+    if service.spec.task.node_volumes().next().is_none() || service.spec.one_off_of().is_some() {
         return Ok(Vec::new());
     }
     let old = store.service(service.id);
@@ -379,6 +379,7 @@ pub fn volume_warnings(store: &Store, old: Option<&Service>, service: &Service) 
         if !mount.read_only
             && !service.spec.mode.is_job()
             && service.spec.update.order == UpdateOrder::StartFirst
+            && !service.spec.labels.parsed().shared_mounts.contains(&mount.target)
         {
             warnings.push(format!(
                 "with the update order start-first, two tasks write to volume {name} at once, which corrupts most \

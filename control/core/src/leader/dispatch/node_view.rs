@@ -494,8 +494,10 @@ pub(super) fn service(
 
 /// Returns the stack whose names the tasks of `service` find first.
 pub(crate) fn naming_stack<'s>(store: &Store, service: &'s Service) -> Option<&'s str> {
+    let imitated = service.spec.one_off_of().map(|(stack, _)| stack);
     service
         .spec
         .stack()
+        .or(imitated)
         .filter(|_| store.cluster_version() >= OWN_STACK_SINCE)
 }

@@ -24,7 +24,8 @@ use crate::store::{Delta, Store};
 /// Returns the first dependency that keeps `service` from creating tasks with its current spec.
 pub(crate) fn awaited(store: &Store, service: &Service) -> Option<Dependency> {
     let dependencies = &service.spec.labels.parsed().depends_on;
-    if dependencies.is_empty() || service.is_idle() || is_rollback(service) || has_begun(store, service) {
+    let is_resting = service.is_idle() || service.spec.labels.parsed().stopped_scale.is_some();
+    if dependencies.is_empty() || is_resting || is_rollback(service) || has_begun(store, service) {
         return None;
     }
     dependencies
@@ -48,7 +49,7 @@ pub(crate) fn current_tasks<'a>(store: &'a Store, service: &'a Service) -> impl 
     })
 }
 
-pub(super) fn has_begun(store: &Store, service: &Service) -> bool {
+pub(crate) fn has_begun(store: &Store, service: &Service) -> bool {
     current_tasks(store, service).next().is_some()
 }
 
@@ -80,7 +81,8 @@ fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool
     }
     let mut tasks = current_tasks(store, service);
     match (dependency.condition, service.spec.mode) {
-        (_, ServiceMode::Replicated { replicas: 0 }) => true,
+        // A service that is scaled to 0 is not needed, but one of a stopped stack returns.
+        _ if service.spec.is_stopped() => service.spec.labels.parsed().stopped_scale.is_none(),
         (Condition::Started, _) => tasks.any(has_started),
         (Condition::Healthy, _) => tasks.any(|task| serves(store, task) || is_completion(service, task)),
         (

@@ -14,6 +14,7 @@ use super::slot::Slot;
 use super::slot_operations::new_task;
 use super::successor_version::successor;
 use super::task_facts::{ended_by_itself, is_active_on_live_node, is_being_vacated, is_held_up};
+use super::update_status::stops_first;
 use super::work_queue::WorkQueue;
 use crate::features::data::task_obstacle;
 use crate::leader::draft::Draft;
@@ -45,8 +46,14 @@ pub(super) fn restart(
     if ended_by_itself(last) {
         task.start_at = draft.now() + last.spec.restart.delay;
     }
-    let waits =
-        is_active_on_live_node(draft.store(), last) || is_being_vacated(draft.store(), slot, task.node);
+    let has_rival = stops_first(service)
+        && slot
+            .tasks(draft.store())
+            .iter()
+            .any(|other| other.may_be_running() && is_active_on_live_node(draft.store(), other));
+    let waits = has_rival
+        || is_active_on_live_node(draft.store(), last)
+        || is_being_vacated(draft.store(), slot, task.node);
     if task.start_at > draft.now() || waits {
         task.desired_state = TaskState::Ready;
         queue.wait_until(task.start_at, slot);

@@ -75,6 +75,9 @@ impl Slot {
     pub(super) fn may_keep_task(self, draft: &Draft<'_>, service: &Service) -> bool {
         let store = draft.store();
         let Some(id) = self.node else { return true };
+        if service.spec.is_stopped() {
+            return false;
+        }
         let Some(node) = store
             .node(id)
             .filter(|node| !node.status.has_lost_tasks(draft.now()))
@@ -97,6 +100,9 @@ impl Slot {
     /// and active, and must satisfy the placement constraints. The volume must be usable and must not be moving. A
     /// drained node counts as active if the volume has failed to leave it.
     pub(crate) fn may_get_task(self, store: &Store, service: &Service) -> bool {
+        if self.node.is_some() && service.spec.is_stopped() {
+            return false;
+        }
         let sample = self.cluster_volume_sample(store, service);
         let volumes = match &sample {
             Some(task) => store

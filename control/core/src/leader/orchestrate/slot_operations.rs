@@ -12,6 +12,7 @@ use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::object::{Service, Task, TaskDeparture, TaskState};
 use mesh_model::spec::{MountSource, RestartCondition, ServiceMode, TaskSpec, UpdateOrder};
 
+use super::proven;
 use super::restart_policy::carried_restarts;
 use super::slot::Slot;
 use super::succession;
@@ -20,6 +21,7 @@ use super::task_facts::{
 };
 use super::update_status::{is_monitored_by_update, order};
 use crate::leader::draft::{Draft, with_state};
+use crate::leader::scheduler::needs_place_of;
 use crate::store::Store;
 
 /// Default time for connections to drain from a service's last running task.
@@ -112,18 +114,15 @@ pub(super) fn fill(draft: &mut Draft<'_>, service: &Service, slot: Slot) {
 
 /// Replaces the live tasks of the replica slot `slot` with `task`.
 ///
-/// With [`UpdateOrder::StartFirst`], one old task keeps running until `task` is running. Otherwise `task` is prepared
-/// now and starts once the old tasks have ended.
+/// One running task stays for now, and `slot_tasks.rs` stops it later. With [`UpdateOrder::StartFirst`], that is when
+/// `task` runs. Otherwise it is when `task` is prepared, and `task` then starts once the old tasks have ended. A task
+/// that fits only in the place of the old task waits in the same way.
 pub(super) fn replace(draft: &mut Draft<'_>, slot: Slot, order: UpdateOrder, mut task: Task) {
     let mut live = slot.tasks(draft.store());
     live.retain(|task| task.should_run() && !is_lost(draft, task) && !is_unknown(draft, task));
-    let serving = live
-        .iter()
-        .filter(|task| order == UpdateOrder::StartFirst && serving_rank(task) > 0);
-    let stays = serving
-        .max_by_key(|task| (serving_rank(task), task.age()))
-        .map(|task| task.id);
-    for task in live.iter().filter(|task| Some(task.id) != stays) {
+    let serving = live.iter().filter(|task| serving_rank(task) > 0);
+    let stays = serving.max_by_key(|task| (serving_rank(task), task.age()));
+    for task in live.iter().filter(|task| stays.is_none_or(|it| it.id != task.id)) {
         match draft.base().task(task.id) {
             Some(_) => retire(draft, task, TaskState::Shutdown),
             None => draft.delete_task(task),
@@ -132,7 +131,11 @@ pub(super) fn replace(draft: &mut Draft<'_>, slot: Slot, order: UpdateOrder, mut
     if let Some(last) = live.last() {
         task.restarts = carried_restarts(draft.store(), &task, last, draft.now());
     }
-    if stays.is_none() && is_being_vacated(draft.store(), slot, task.node) {
+    let waits = match stays {
+        Some(old) => order == UpdateOrder::StopFirst || needs_place_of(draft.store(), &task, old),
+        None => is_being_vacated(draft.store(), slot, task.node),
+    };
+    if waits {
         task.desired_state = TaskState::Ready;
     }
     draft.put_task(task);
@@ -260,10 +263,15 @@ fn trim_history(draft: &mut Draft<'_>, slot: Slot) {
     let tasks = slot.tasks(draft.store());
     let surplus = tasks.len().saturating_sub(history_limit(draft.store()));
     let service = draft.store().service(slot.service).cloned();
+    let witness = service
+        .as_deref()
+        .filter(|_| surplus > 0)
+        .and_then(|service| proven::witness(draft.store(), service, &tasks));
     let needed = |task: &Task| {
-        service
-            .as_deref()
-            .is_some_and(|service| is_monitored_by_update(service, task) || is_completion(service, task))
+        witness.is_some_and(|it| it.id == task.id)
+            || service
+                .as_deref()
+                .is_some_and(|service| is_monitored_by_update(service, task) || is_completion(service, task))
     };
     let ended = tasks
         .iter()

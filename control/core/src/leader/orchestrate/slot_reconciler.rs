@@ -1,6 +1,6 @@
 //! Reconciles a single slot (one replica of a service). A slot normally has one task that is meant to run. It has two
-//! during a start-first replacement, in which the new task starts before the old task stops. A task that ends is
-//! replaced if the restart policy allows it.
+//! during a replacement, because the old task stops only when the new one is prepared, or with start-first when the new
+//! one runs. A task that ends is replaced if the restart policy allows it.
 //!
 //! The reconciler keeps no state between calls. In a start-first replacement, it shuts down the old task once the new
 //! task is running. If the replacement becomes unnecessary before then, the reconciler shuts down the new task instead.
@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_model::object::{RestartLabels, Service, Task, TaskState, VolumeSet};
-use mesh_model::spec::{ServiceMode, UpdateOrder};
+use mesh_model::object::{RestartLabels, Service, Task, TaskState};
+use mesh_model::spec::UpdateOrder;
 
 use super::outdated::is_outdated;
+use super::proven;
 use super::restart::{VOLUME_RETRY, restart, start_when_due};
 use super::restart_policy;
 use super::slot::Slot;
@@ -21,13 +22,13 @@ use super::slot_tasks::{SlotTasks, has_to_move};
 use super::stale_nodes::stale_backend;
 use super::succession;
 use super::successor_version::{awaits_update, keeps_version, successor};
-use super::task_facts::{ended_by_itself, is_lost, is_unknown, is_unschedulable, lost_at, serving_rank};
+use super::task_facts::{ended_by_itself, is_unschedulable, lost_at};
 use super::update_status::{is_paused, order};
+use super::volume_switch::follow_volumes;
 use super::work_queue::WorkQueue;
-use crate::features::data::lookup::unprepared_tasks;
-use crate::features::data::{self, directory_pin};
+use crate::features::data;
 use crate::leader::draft::Draft;
-use crate::store::Store;
+use crate::leader::scheduler::needs_place_of;
 
 /// Interval between checks of a replica whose old task may stop only in a certain state of other replicas or nodes.
 /// A change to those does not trigger a check of this replica, so the reconciler polls.
@@ -92,16 +93,23 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
         queue.wait_until(draft.now().next_multiple_of(VOLUME_RETRY), slot);
         return clean_up(draft, slot);
     }
-    let SlotTasks { serving, successor } = SlotTasks::select(draft, service, &tasks);
+    let selected = SlotTasks::select(draft, service, &tasks);
     match (
-        serving,
-        successor,
-        tasks.iter().rfind(|task| task.desired_state != TaskState::Remove),
+        selected.serving,
+        selected.successor,
+        proven::last(service, &tasks),
     ) {
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
-            start_when_due(queue, draft, slot, &next, serving.is_some());
+            let has_stand_in =
+                serving.is_none() && keep_proven_spec(queue, draft, service, &next, selected.stand_in);
+            let awaits_stop =
+                selected.awaits_stop || (has_stand_in && order(service) == UpdateOrder::StopFirst);
+            if !awaits_stop {
+                start_when_due(queue, draft, slot, &next, serving.is_some());
+            }
             succession::refresh(draft, service, next.id);
-            if serving.is_some() && is_unschedulable(&next) {
+            let is_prepared = awaits_stop && next.status.state == TaskState::Ready;
+            if serving.is_some() && (is_unschedulable(&next) || is_prepared) {
                 queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
             }
         }
@@ -113,54 +121,46 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
             reconcile_serving(queue, draft, service, slot, (&serving, last));
         }
         (None, None, Some(last)) if awaits_update(draft.store(), service, last) => {}
-        (None, None, Some(last)) => restart(queue, draft, service, slot, last),
+        (None, None, Some(last)) => {
+            let proven = proven::last_of_proven_spec(draft.store(), service, &tasks)
+                .filter(|old| is_paused(service) && restart_policy::allows(draft, service, slot, old));
+            restart(queue, draft, service, slot, proven.unwrap_or(last));
+        }
         _ => {}
     }
     clean_up(draft, slot);
 }
 
-/// Reconciles a slot whose volumes in `set` are switching to another node (see `data/moves.rs`). Prepares a
-/// replacement task on that node. The running task stops only when all tasks that mount the volumes have a prepared
-/// replacement, so that pulling images causes no downtime. A running job is not interrupted.
-fn follow_volumes(
+/// Runs the slot's last proven spec while no task serves, and the update's task `next` is not ready. `stand_in` is the
+/// task that is already starting with that spec. Returns whether the slot has such a task, or is about to get one.
+///
+/// In a stop-first update, the proven spec runs only while `next` has no node.
+fn keep_proven_spec(
+    queue: &mut WorkQueue,
     draft: &mut Draft<'_>,
     service: &Service,
-    slot: Slot,
-    tasks: &[Arc<Task>],
-    set: &VolumeSet,
-) {
-    let node = set.next_node();
-    let (lost, live): (Vec<_>, Vec<_>) = tasks
-        .iter()
-        .filter(|task| task.should_run())
-        .partition(|task| is_lost(draft, task) || is_unknown(draft, task));
-    let (there, elsewhere): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.node == Some(node));
-    let is_running_job = elsewhere.iter().any(|task| task.is_job_in_progress());
-    // The replacement of a global service's task belongs to the other node's slot.
-    if let (None, Some(last), None, false) = (there.first(), elsewhere.last(), slot.node, is_running_job) {
-        let fresh = new_task(draft, service, slot);
-        let same = successor(draft.store(), service, last, fresh.clone());
-        // During an update, the replacement normally keeps the old spec. Use the new spec if the old constraints
-        // exclude the target node, as happens when a constraint change caused the move.
-        let is_admitted = draft
-            .store()
-            .node(node)
-            .is_some_and(|node| same.spec.placement.admits(node));
-        let task = if is_admitted { same } else { fresh };
-        draft.put_task(Task {
-            node: Some(node),
-            desired_state: TaskState::Ready,
-            ..task
-        });
+    next: &Task,
+    stand_in: Option<Arc<Task>>,
+) -> bool {
+    let slot = Slot::of(next);
+    if let Some(task) = stand_in {
+        start_when_due(queue, draft, slot, &task, false);
+        return true;
     }
-    let is_prepared =
-        !is_running_job && (node == set.node || unprepared_tasks(draft.store(), set).next().is_none());
-    let stopping = elsewhere
-        .into_iter()
-        .filter(|task| is_prepared || (serving_rank(task) == 0 && !task.is_job_in_progress()));
-    lost.into_iter()
-        .chain(stopping)
-        .for_each(|task| retire(draft, task, TaskState::Shutdown));
+    let may_overlap = order(service) == UpdateOrder::StartFirst
+        || (next.desired_state == TaskState::Ready && is_unschedulable(next));
+    if !may_overlap || is_outdated(draft.store(), service, next) {
+        return false;
+    }
+    let tasks = slot.tasks(draft.store());
+    let Some(old) = proven::last_of_proven_spec(draft.store(), service, &tasks) else {
+        return false;
+    };
+    if needs_place_of(draft.store(), next, old) || !restart_policy::allows(draft, service, slot, old) {
+        return false;
+    }
+    restart(queue, draft, service, slot, old);
+    true
 }
 
 /// Reconciles a slot (one replica of a service) that has a running task and no starting task. `serving` is the running
@@ -189,7 +189,7 @@ fn reconcile_serving(
     let tried = last.id != serving.id && ended_by_itself(last);
     if tried && (updates || (moves && last.spec_version == version)) {
         restart(queue, draft, service, slot, last);
-    } else if moves && must_keep_serving(store, service, serving) {
+    } else if moves && stale_backend(store, serving).is_some() {
         queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
     } else if moves && restart_policy::allows(draft, service, slot, serving) {
         let fresh = new_task(draft, service, slot);
@@ -198,33 +198,4 @@ fn reconcile_serving(
     } else if moves {
         retire(draft, serving, TaskState::Shutdown);
     }
-}
-
-/// Returns whether the move of `task` to another node has to wait for a stale node or for another replica.
-fn must_keep_serving(store: &Store, service: &Service, task: &Task) -> bool {
-    stale_backend(store, task).is_some()
-        || (order(service) == UpdateOrder::StopFirst && serves_for_others(store, service, task))
-}
-
-/// Returns whether `task` is the last running replica of its service, while another replica is starting. A replica that
-/// has already failed or cannot be placed does not count, so that a drain ends. A task with data follows that data.
-fn serves_for_others(store: &Store, service: &Service, task: &Task) -> bool {
-    let others = || {
-        store
-            .service_tasks(service.id)
-            .filter(|it| it.slot != task.slot && it.may_run())
-    };
-    let is_starting = |other: &Arc<Task>| {
-        !other.status.has_error()
-            && Slot::of(other)
-                .tasks(store)
-                .iter()
-                .nth_back(1)
-                .is_none_or(|it| !ended_by_itself(it))
-    };
-    matches!(service.spec.mode, ServiceMode::Replicated { .. })
-        && task.volumes.is_empty()
-        && directory_pin(store, task).is_none()
-        && others().all(|it| serving_rank(it) == 0)
-        && others().any(is_starting)
 }

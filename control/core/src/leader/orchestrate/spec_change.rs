@@ -3,13 +3,14 @@
 
 use mesh_model::canary_analysis::{Analysis, Verdict};
 use mesh_model::id::{ConfigKind, SecretKind};
-use mesh_model::object::{FormerTargets, Service, UpdateFailure, UpdateState};
+use mesh_model::object::{FormerTargets, ScheduleStatus, Service, UpdateFailure, UpdateState};
 use mesh_model::spec::{ServiceSpec, TaskSpec};
 use mesh_model::text::excerpt;
 use mesh_model::time::Timestamp;
 
 use super::timetable::adopt_schedule;
 use crate::command::refusal::Refusal;
+use crate::features::data::ownership::is_database;
 use crate::features::{access, policy};
 use crate::leader::allocate;
 use crate::leader::orchestrate::outdated::is_outdated;
@@ -121,6 +122,30 @@ pub(crate) fn rolled_back(
     Ok(with_own_version(old, Service { update, ..service }))
 }
 
+/// Returns the job `restored` without the run that its new spec would start. A run of `old` that is in progress ends by
+/// itself. The job counts as complete for its dependents until the next change of its tasks runs it.
+pub(crate) fn without_run(
+    store: &Store,
+    old: Option<&Service>,
+    restored: Service,
+    now: Timestamp,
+) -> Service {
+    let job = old.map_or(restored.job, |old| old.job);
+    if !restored.runs_on_update() || (old.is_some() && job == restored.job) {
+        return restored;
+    }
+    let status = ScheduleStatus {
+        is_running: store.service_tasks(restored.id).any(|task| task.may_be_running()),
+        succeeded_at: Some(now),
+        ..ScheduleStatus::default()
+    };
+    Service {
+        job,
+        schedule: Some(Box::new(status)),
+        ..restored
+    }
+}
+
 /// Returns whether the service's current rolling update stays in effect when the service changes from `old` to `new`.
 /// Returns `false` if the change supersedes that update. Also returns `false` if there is no running or paused update.
 fn keeps_current_update(old: &Service, new: &Service) -> bool {
@@ -183,10 +208,11 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
         endpoint,
         ..old.clone()
     };
+    let has_anonymous_volumes = store
+        .service_tasks(old.id)
+        .any(|task| task.should_run() && task.bequest().is_some());
     service.release.has_data = !service.spec.labels.parsed().if_stateless.is_empty()
-        && store
-            .service_tasks(old.id)
-            .any(|task| task.should_run() && task.bequest().is_some());
+        && (has_anonymous_volumes || is_database(store, old));
     if changes_tasks(old, &service) {
         service.spec_version += 1;
         if old.runs_on_update() && service.runs_on_update() {

@@ -17,7 +17,7 @@ use crate::leader::draft::Draft;
 use crate::store::Store;
 
 /// Time for which a task must run for its start to count as successful. Docker resets its restart delay after as long.
-const STABLE_AFTER: Duration = Duration::from_secs(10);
+pub(super) const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time that a replacement has to listen, unless it has [`START_GRACE`](mesh_model::label::START_GRACE).
 const DEFAULT_GRACE: Duration = Duration::from_mins(10);
 /// Time for which a program must run if it has neither a health check nor a port that could show that it works.

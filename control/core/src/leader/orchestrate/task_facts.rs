@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mesh_model::id::NodeId;
+use mesh_model::id::ServiceId;
 use mesh_model::object::{Health, Service, Task, TaskState};
 use mesh_model::time::Timestamp;
 
@@ -201,4 +202,10 @@ pub(super) fn is_completion(service: &Service, task: &Task) -> bool {
 /// Returns whether the scheduler has found no node for the task.
 pub(crate) fn is_unschedulable(task: &Task) -> bool {
     task.status.state == TaskState::Pending && task.status.has_error()
+}
+
+/// Returns whether a task of `service` is stopping, and still holds its place on a node.
+pub(crate) fn has_leaving_task(store: &Store, service: ServiceId) -> bool {
+    let mut tasks = store.service_tasks(service);
+    tasks.any(|task| !task.should_run() && is_active_on_live_node(store, task))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mesh_model::label::ServiceValues;
 use mesh_model::object::{EndedRun, NodeState, ScheduleStatus, Service, Task, TaskCause, TaskState};
-use mesh_model::spec::{ServiceMode, ServiceSpec};
+use mesh_model::spec::ServiceSpec;
 use mesh_model::time::Timestamp;
 
 use crate::store::Store;
@@ -50,15 +50,9 @@ fn latest_time(labels: &ServiceValues, at: Timestamp) -> Option<Timestamp> {
     )
 }
 
-/// Returns whether a job is scaled to zero, which suspends its schedule.
+/// Returns whether a job is scaled to zero or stopped, which suspends its schedule.
 pub(crate) fn is_suspended(spec: &ServiceSpec) -> bool {
-    matches!(
-        spec.mode,
-        ServiceMode::ReplicatedJob {
-            total_completions: 0,
-            ..
-        }
-    )
+    spec.mode.is_job() && spec.is_stopped()
 }
 
 /// Returns the tasks of `service` that should run and have not ended.

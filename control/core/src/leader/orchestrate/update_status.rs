@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_model::label::UpdateSetting;
 use mesh_model::object::{Service, Task, UpdateFailure, UpdateState, UpdateStatus};
-use mesh_model::spec::{FailureAction, ServiceMode, UpdateConfig, UpdateOrder};
+use mesh_model::spec::{ServiceMode, UpdateConfig, UpdateOrder};
 use mesh_model::time::Timestamp;
 
 use super::outdated::count_outdated_slots;
@@ -134,20 +134,9 @@ pub(crate) fn config(service: &Service) -> UpdateConfig {
     } else {
         service.spec.update
     };
-    for setting in service
-        .spec
-        .labels
-        .parsed()
-        .if_stateless
-        .iter()
-        .filter(|_| service.release.has_data)
-    {
-        match setting {
-            UpdateSetting::Order => config.order = UpdateOrder::StopFirst,
-            UpdateSetting::FailureAction => config.failure_action = FailureAction::Pause,
-        }
-    }
-    if service.spec.labels.parsed().at_most_once || service.has_anonymous_data() {
+    let labels = service.spec.labels.parsed();
+    let yields_to_data = service.release.has_data && labels.if_stateless.contains(&UpdateSetting::Order);
+    if yields_to_data || labels.at_most_once || service.has_anonymous_data() {
         config.order = UpdateOrder::StopFirst;
     }
     config

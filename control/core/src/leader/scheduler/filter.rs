@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use mesh_model::image::architecture;
-use mesh_model::object::{AllocatedPort, Node, Task};
+use mesh_model::object::{AllocatedPort, Node, Task, TaskState};
 use mesh_model::runtime_support::Feature;
-use mesh_model::spec::{Placement, Platform, TaskSpec};
+use mesh_model::spec::{Placement, Platform, Resources, TaskSpec};
 
 use super::generic;
 use super::load::{NodeLoad, NodeLoads, takes_tasks};
@@ -87,27 +88,30 @@ pub(crate) fn is_suitable(node: &Node, spec: &TaskSpec) -> bool {
         && missing_runtime_feature(node, spec).is_none()
 }
 
-/// Returns whether the pending `task` fits on the node of `other` if, and only if, `other` is gone.
+/// Returns whether `task` fits on the node of `other` only if `other` does not run there.
 pub(crate) fn needs_place_of(store: &Store, task: &Task, other: &Task) -> bool {
     let node = other
         .node
         .filter(|node| task.node.is_none_or(|bound| bound == *node));
-    let Some(node) = node.and_then(|node| store.node(node)) else {
+    let Some(node) = node else {
         return false;
     };
-    let mut loads = NodeLoads::default();
-    loads.put_node(node);
-    store
-        .node_tasks(node.id)
-        .for_each(|it| loads.set_task(it.id, Some(it)));
+    if task.host_ports.is_empty() && task.spec.resources == Resources::default() {
+        return false;
+    }
+    let mut loads = NodeLoads::of_node_without(store, node, &[task.id, other.id]);
     let fits = |loads: &NodeLoads| {
         loads
             .iter()
             .any(|(node, load)| failed_filter(node, load, task).is_none())
     };
-    let fits_beside = fits(&loads);
-    loads.set_task(other.id, None);
-    !fits_beside && fits(&loads)
+    let fits_alone = fits(&loads);
+    // An outgoing task holds its resources, but does not count towards the limit of replicas on a node.
+    let mut outgoing = other.clone();
+    outgoing.status.state = TaskState::Running;
+    outgoing.desired_state = TaskState::Shutdown;
+    loads.set_task(other.id, Some(&Arc::new(outgoing)));
+    fits_alone && !fits(&loads)
 }
 
 fn missing_runtime_feature(node: &Node, spec: &TaskSpec) -> Option<Feature> {

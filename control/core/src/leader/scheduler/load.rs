@@ -93,6 +93,18 @@ fn is_same_load(one: &Task, other: &Task) -> bool {
 }
 
 impl NodeLoads {
+    /// Returns the load of only the node `id`, as if the tasks `omitted` had ended.
+    pub(super) fn of_node_without(store: &Store, id: NodeId, omitted: &[TaskId]) -> Self {
+        let mut loads = Self::default();
+        if let Some(node) = store.node(id) {
+            loads.put_node(node);
+        }
+        for task in store.node_tasks(id).filter(|task| !omitted.contains(&task.id)) {
+            loads.set_task(task.id, Some(task));
+        }
+        loads
+    }
+
     pub(super) fn new(store: &Store) -> Self {
         let mut loads = Self::default();
         store.nodes().for_each(|node| loads.put_node(node));

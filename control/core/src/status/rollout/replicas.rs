@@ -54,7 +54,7 @@ impl<'a> Replicas<'a> {
                 slots.retain(|_, it| {
                     it.is_live() || it.ended.is_some() || !it.has_run_other_spec || is_updating(service)
                 });
-                Some(slots.len()).filter(|count| *count > 0)
+                Some(slots.len()).filter(|count| *count > 0 || service.spec.is_stopped())
             }
         };
         let is_done = |it: &Replica<'_>| {

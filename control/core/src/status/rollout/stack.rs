@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mesh_model::object::{Member, Revision, Service, Task, TaskState, UpdateState, UpdateStatus};
-use mesh_model::spec::TaskSpec;
+use mesh_model::object::{Member, Retreat, Revision, Service, Task, TaskState, UpdateState, UpdateStatus};
 use mesh_model::time::Timestamp;
 
+use super::culprit::{self, Culprit};
 use super::{Completion, Failure, Observer, Replicas, Rollout, State};
 use crate::leader::orchestrate::outdated::is_task_outdated;
 use crate::leader::orchestrate::update_status::is_paused;
@@ -17,6 +17,8 @@ pub struct StackRollout<'a> {
     /// A failure is reported once the other services have settled, and `Complete` only if all are complete.
     pub state: State<'a>,
     pub members: Vec<MemberRollout<'a>>,
+    /// The service because of which the leader is about to return the whole revision.
+    pub culprit: Option<Culprit<'a>>,
 }
 
 /// The status of one service of a revision.
@@ -38,7 +40,7 @@ impl Observer {
     ) -> StackRollout<'a> {
         let mut members = Vec::new();
         let mut failed = BTreeSet::new();
-        // A rollback leaves jobs as they are, even if they have failed.
+        // A rollback runs no job, so it does not depend on their results.
         for member in revision
             .members
             .iter()
@@ -48,6 +50,9 @@ impl Observer {
                 .service_by_name(member.spec.name.as_str())
                 .map(AsRef::as_ref);
             let service = service.filter(|it| it.spec.stack() == Some(&revision.stack));
+            if service.is_none() && revision.retreat.is_some() {
+                continue;
+            }
             let mut rollout = service.map_or_else(
                 || Rollout {
                     state: State::Failed(Failure::Superseded),
@@ -58,7 +63,9 @@ impl Observer {
                 },
                 |service| self.of_member(store, member, service, now),
             );
-            if let Some(awaited) = rollout
+            if let Some(retreat) = &revision.retreat {
+                rollout.state = after_retreat(retreat, member, &rollout);
+            } else if let Some(awaited) = rollout
                 .awaited
                 .clone()
                 .filter(|it| failed.contains(it.service.as_str()))
@@ -86,9 +93,21 @@ impl Observer {
                 State::Held => 4,
                 State::Complete(_) => 5,
             });
+        let present: Vec<_> = members
+            .iter()
+            .filter_map(|it| Some((it.service?, &it.rollout)))
+            .collect();
+        let culprit = culprit::find(revision, &present, now);
+        let state = decisive.map_or(State::Complete(Completion::Running), |it| it.state.clone());
+        let state = match (&revision.retreat, state) {
+            _ if culprit.is_some() => State::InProgress,
+            (Some(retreat), State::Complete(_) | State::Held) => State::Failed(Failure::Retreated(retreat)),
+            (_, state) => state,
+        };
         StackRollout {
-            state: decisive.map_or(State::Complete(Completion::Running), |it| it.state.clone()),
+            state,
             members,
+            culprit,
         }
     }
 
@@ -100,7 +119,7 @@ impl Observer {
         now: Timestamp,
     ) -> Rollout<'a> {
         let is_undoing = |it: &UpdateStatus| it.failure.is_some() && it.state != UpdateState::Paused;
-        let has_tasks = defines(member, &service.spec.task);
+        let has_tasks = member.defines(&service.spec.task);
         // A paused update fails the revision whenever it began. A rollback to the revision's own spec does not.
         let is_restored = |it| has_tasks && member.spec.endpoint == service.spec.endpoint && is_undoing(it);
         let update = service
@@ -115,20 +134,41 @@ impl Observer {
     }
 }
 
-fn defines(member: &Member, task: &TaskSpec) -> bool {
-    TaskSpec {
-        force_update: task.force_update,
-        ..member.spec.task.clone()
+/// Returns the state of `member` in a revision that has returned. Only the culprit counts as failed, unless the return
+/// itself fails.
+fn after_retreat<'a>(retreat: &'a Retreat, member: &Member, rollout: &Rollout<'a>) -> State<'a> {
+    let name = &member.spec.name;
+    let is_culprit = *name == retreat.culprit;
+    let stays = retreat.stays.contains_key(name);
+    match &rollout.state {
+        State::Failed(Failure::RolledBack(_) | Failure::Superseded) if !is_culprit => {
+            State::Complete(Completion::Running)
+        }
+        State::Failed(Failure::Superseded) | State::Complete(_) if is_culprit => {
+            State::Failed(Failure::Retreated(retreat))
+        }
+        State::InProgress | State::Monitoring if is_culprit && stays => {
+            State::Failed(Failure::Retreated(retreat))
+        }
+        state => state.clone(),
     }
-    .is_equivalent(task)
 }
 
 impl StackRollout<'_> {
     /// Returns whether `revision` has failed, and automatic rollbacks have undone all its changes.
     pub fn is_back_at_parent(&self, store: &Store, revision: &Revision) -> bool {
-        let Some(parent) = store
-            .revisions(&revision.stack)
-            .find(|it| Some(it.number) == revision.parent)
+        if let Some(retreat) = &revision.retreat {
+            let has_returned = |it: &MemberRollout<'_>| {
+                matches!(
+                    it.rollout.state,
+                    State::Complete(_) | State::Failed(Failure::RolledBack(_) | Failure::Retreated(_))
+                )
+            };
+            return retreat.stays.is_empty() && self.members.iter().all(has_returned);
+        }
+        let Some(parent) = revision
+            .parent
+            .and_then(|number| store.revision(&revision.stack, number))
         else {
             return false;
         };
@@ -168,7 +208,7 @@ impl MemberRollout<'_> {
             };
             let has = |it: &Revision| {
                 it.member(service.spec.name.as_str())
-                    .is_some_and(|it| defines(it, spec))
+                    .is_some_and(|it| it.defines(spec))
             };
             Some(store.revisions(service.spec.stack()?).rfind(|it| has(it))?.number)
         };

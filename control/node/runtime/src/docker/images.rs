@@ -30,7 +30,7 @@ pub struct ResolvedImage {
 impl ResolvedImage {
     /// Returns the task's program and arguments, with the image's defaults applied.
     pub fn command_line(&self, launch: &TaskLaunch) -> Vec<String> {
-        self.image.config.command_line(&launch.command, &launch.args)
+        launch.main_process(self.image.config.command_line(&launch.command, &launch.args))
     }
 }
 

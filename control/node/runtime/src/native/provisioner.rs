@@ -169,7 +169,8 @@ impl Provisioner {
         let has_check_command = health
             .as_ref()
             .is_some_and(|check| check.probe.command().is_some());
-        let helper = (has_check_command || launch.debug_target().is_some()).then_some(HELPER_PATH);
+        let helper = (has_check_command || launch.debug_target().is_some() || launch.is_one_off())
+            .then_some(HELPER_PATH);
         for target in helper
             .into_iter()
             .chain(launch.options.init.then_some(init::PATH))

@@ -30,12 +30,15 @@ const CREATED_LABEL: &str = "com.docker.swarm.task.created";
 /// Time for which the volumes of an unknown service are kept. A restored cluster backup lacks the newer services, and
 /// their data must not be deleted before a user notices.
 const ORPHAN_LIFETIME: Duration = Duration::from_hours(24);
+/// The same time for a volume that its service has kept, because a rollback brings a removed stack back for that long.
+const KEPT_ORPHAN_LIFETIME: Duration = Duration::from_hours(7 * 24);
 
 impl TaskLaunch {
     /// Returns the launch with a named volume in place of each anonymous one, including those at `image_volumes`.
     /// Returns `None` if it has none, or if they are removed with the container.
     pub(crate) fn with_lasting_volumes(&self, image_volumes: &[String], now: Timestamp) -> Option<Self> {
-        let (creator, mut launch) = (self.volume_creator?, self.clone());
+        let creator = self.volume_creator.filter(|_| !self.is_one_off())?;
+        let mut launch = self.clone();
         // The runtimes decide what to do with the remaining paths.
         let is_ordinary = |path: &Path| {
             let is_plain = path.components().all(|part| part != Component::ParentDir);
@@ -179,7 +182,12 @@ impl Pruner {
                 (!exists(service)).then(|| orphans.get(&service).copied().unwrap_or_else(Instant::now));
             self.orphans.extend(since.map(|since| (service, since)));
             let mut expired: Vec<_> = (0..history.len()).collect();
-            if since.is_none_or(|since| since.elapsed() < ORPHAN_LIFETIME) {
+            let lifetime = if history.iter().any(Volume::is_kept) {
+                KEPT_ORPHAN_LIFETIME
+            } else {
+                ORPHAN_LIFETIME
+            };
+            if since.is_none_or(|since| since.elapsed() < lifetime) {
                 let mut sizes = Vec::new();
                 for volume in history.iter().filter(|_| history.len() > limit) {
                     sizes.push(self.size(volume, &known).await?);

@@ -44,7 +44,7 @@ pub async fn check(api: &ClusterApi, plan: &Plan, evidence: Evidence<'_>) -> Res
 }
 
 /// Returns the paths at which the image of `spec` declares volumes, according to a node or else its registry.
-async fn image_volumes(api: &ClusterApi, plan: &Plan, spec: &ServiceSpec) -> Option<Vec<String>> {
+pub async fn image_volumes(api: &ClusterApi, plan: &Plan, spec: &ServiceSpec) -> Option<Vec<String>> {
     let image = &spec.task.container.image;
     if is_built_in(image) {
         return Some(Vec::new());

@@ -7,14 +7,16 @@ use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::content::{Content as WireContent, ContentSpec};
 use mesh_api::engine::filter::Filters;
-use mesh_convert::content;
-use mesh_core::command::{Refusal, create_content, remove_content, update_content};
+use mesh_api::mesh::Rotated;
+use mesh_convert::{content, service};
+use mesh_core::command::{Refusal, create_content, remove_content, rotate_content, update_content};
 use mesh_core::store::ContentKind;
 use mesh_model::content::Content;
 use mesh_rpc::clock::now;
 
+use super::services::change_warnings;
 use crate::cluster::ClusterApi;
-use crate::cluster::change::commit;
+use crate::cluster::change::{check_own_certificates, commit};
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params, Path};
 use crate::http::response;
@@ -116,4 +118,48 @@ pub async fn remove<K: ContentKind>(
     })
     .await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Handles `POST /mesh/v1/secrets/ID/rotate` and `POST /mesh/v1/configs/ID/rotate`.
+///
+/// Creates the next version with the `Data` in the body, and gives it to all users of older versions in one transaction.
+/// `ID` is the name of any version. Returns a `Rotated` without waiting for the tasks.
+pub async fn rotate<K: ContentKind>(
+    State(api): State<ClusterApi>,
+    Path(name): Path,
+    Json(wanted): Json<ContentSpec>,
+) -> Result<JsonResponse<Rotated>, ApiError> {
+    let data = content::spec(&ContentSpec {
+        name: name.clone(),
+        data: wanted.data,
+        ..ContentSpec::default()
+    })?
+    .data;
+    let replicated = api.cluster.manager()?;
+    let rotated = commit(replicated.as_ref(), |store, entropy| {
+        let rotation =
+            rotate_content::<K>(store, &name, data.clone(), now(), entropy).map_err(|problem| {
+                let error = ApiError::from(*problem.refusal);
+                let subject = problem
+                    .service
+                    .map_or_default(|name| format!("nothing was changed, because of service {name}: "));
+                ApiError::new(error.status(), error.code(), subject + &error.to_string())
+            })?;
+        check_own_certificates(store, &rotation.store, &rotation.transaction)?;
+        let names = std::cell::OnceCell::new();
+        let ids = rotation.services.iter().copied();
+        let shown = Rotated {
+            name: rotation.name,
+            services: ids
+                .clone()
+                .filter_map(|id| Some(service::show(store.service(id)?, store)))
+                .collect(),
+            is_used_by_acme: rotation.is_used_by_acme,
+            warnings: ids
+                .flat_map(|id| change_warnings(store, &rotation.store, id, &names))
+                .collect(),
+        };
+        Ok((shown, rotation.transaction))
+    });
+    Ok(JsonResponse(rotated.await?))
 }

@@ -37,7 +37,7 @@ use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
 use crate::docker::registries::login;
 use crate::error::ApiError;
-use crate::http::extract::{Json, Params, Path};
+use crate::http::extract::{DeployerStacks, Json, Params, Path};
 use crate::http::response;
 
 const FILTERS: [&str; 4] = ["id", "name", "label", "mode"];
@@ -185,13 +185,19 @@ fn with_name(wanted: &ServiceSpec, store: &Store, entropy: &mut dyn Entropy) -> 
 }
 
 /// Handles `GET /services`. With `obstacles=true`, each service that cannot converge has the reason.
-pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Response, ApiError> {
+pub async fn list(
+    State(api): State<ClusterApi>,
+    own: DeployerStacks,
+    params: Params,
+) -> Result<Response, ApiError> {
     let replicated = api.cluster.manager()?;
     let filters = params.filters(&FILTERS)?;
     filters.check_values("mode", &MODES)?;
     let (with_status, with_obstacles) = (params.flag("status"), params.flag("obstacles"));
     let store = replicated.read().await?;
-    let matching = store.services().filter(|found| matches(found, &filters));
+    let matching = store
+        .services()
+        .filter(|found| own.admit(found.spec.stack()) && matches(found, &filters));
     let show = |found: &Arc<Service>| WireService {
         service_status: with_status.then(|| mesh_status::service::counts(found, &store)),
         obstacle: with_obstacles

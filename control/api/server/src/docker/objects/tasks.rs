@@ -17,7 +17,7 @@ use mesh_model::object::{Task, TaskState};
 use crate::cluster::ClusterApi;
 use crate::docker::containers::logged_tasks;
 use crate::error::ApiError;
-use crate::http::extract::{Params, Path};
+use crate::http::extract::{DeployerStacks, Params, Path};
 use crate::http::response;
 
 const FILTERS: [&str; 8] = [
@@ -32,7 +32,11 @@ const FILTERS: [&str; 8] = [
 ];
 
 /// Handles `GET /tasks`.
-pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Response, ApiError> {
+pub async fn list(
+    State(api): State<ClusterApi>,
+    own: DeployerStacks,
+    params: Params,
+) -> Result<Response, ApiError> {
     let replicated = api.cluster.manager()?;
     let filters = params.filters(&FILTERS)?;
     let store = replicated.read().await?;
@@ -40,6 +44,7 @@ pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Respo
     let found = wanted
         .candidates(&store)
         .into_iter()
+        .filter(|task| own.admit(store.service(task.service).and_then(|it| it.spec.stack())))
         .filter(|task| wanted.matches(task, &store));
     response::list(found.map(|found| task::show(found, &store))).await
 }

@@ -72,11 +72,7 @@ pub fn needs(store: &Store, is_built_in: impl Fn(&str) -> bool) -> Vec<Need> {
             add(previous, 1);
         }
     }
-    for stack in store
-        .services()
-        .filter_map(|it| it.spec.stack())
-        .collect::<BTreeSet<_>>()
-    {
+    for stack in store.recorded_stacks() {
         for (age, revision) in store.revisions(stack).rev().enumerate() {
             for member in &revision.members {
                 add(&member.spec, age.max(1));

@@ -1,5 +1,6 @@
 //! Tests of rolling updates on virtual time, and helpers shared by the submodules.
 
+mod application;
 mod canary;
 mod equivalence;
 mod failures;
@@ -70,6 +71,14 @@ fn state_of(cluster: &VirtualCluster, service: ServiceId) -> Option<UpdateState>
 fn until_state(cluster: &mut VirtualCluster, service: ServiceId, state: UpdateState) -> Duration {
     let took = cluster.run_until(secs(300), |cluster| state_of(cluster, service) == Some(state));
     took.unwrap_or_else(|| panic!("{:#?} {:#?}", update(cluster, service), cluster.live(service)))
+}
+
+/// Runs the cluster until a task of `service` is starting.
+fn until_starting(cluster: &mut VirtualCluster, service: ServiceId) {
+    let is_starting = |task: &Task| task.status.state == TaskState::Starting;
+    cluster
+        .run_until(secs(60), |it| it.live(service).iter().any(is_starting))
+        .unwrap();
 }
 
 /// Returns the number of running tasks per image.

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mesh_model::id::{ServiceId, TaskId};
-use mesh_model::object::{Service, Startup, Task, TaskState, UpdateFailure, UpdateState, UpdateStatus};
+use mesh_model::label::UpdateSetting;
+use mesh_model::object::{Service, Startup, Stay, Task, TaskState, UpdateFailure, UpdateState, UpdateStatus};
 use mesh_model::spec::{FailureAction, RestartCondition, UpdateConfig, UpdateOrder};
 use mesh_model::time::Timestamp;
 
+use crate::features::data::ownership::may_have_migrated;
 use crate::leader::draft::Draft;
 use crate::leader::orchestrate::canary::old_version_slots;
 use crate::leader::orchestrate::slot::Slot;
@@ -19,6 +21,7 @@ use crate::leader::orchestrate::update_status::{
 };
 use crate::leader::orchestrate::work_queue::WorkQueue;
 use crate::status::condition::is_published;
+use crate::store::Store;
 
 /// Records the tasks that failed during a rolling update. Only the services and replica slots in `queue` are examined.
 /// If too many tasks failed, this function applies the update's failure action, such as a rollback.
@@ -188,6 +191,9 @@ fn apply_failure_action(draft: &Draft<'_>, service: Service, task: TaskId) -> Se
         FailureAction::Continue => return service,
         FailureAction::Pause => paused,
         FailureAction::Rollback if is_rollback(&service) => format!("rollback paused {reason}"),
+        FailureAction::Rollback if must_keep_version(draft.store(), &service) => {
+            format!("{paused}; no rollback, because {}", Stay::Data)
+        }
         FailureAction::Rollback => {
             match rolled_back(draft.store(), &service, Some(reason.clone()), draft.now()) {
                 Ok(restored) => return restored,
@@ -208,4 +214,12 @@ fn apply_failure_action(draft: &Draft<'_>, service: Service, task: TaskId) -> Se
         ..update
     });
     Service { update, ..service }
+}
+
+/// Returns whether the rollback of `service` is only a default, which gives way to data that may have been migrated.
+fn must_keep_version(store: &Store, service: &Service) -> bool {
+    let defaults = &service.spec.labels.parsed().if_stateless;
+    let previous = service.previous_spec.as_deref();
+    defaults.contains(&UpdateSetting::FailureAction)
+        && previous.is_some_and(|spec| may_have_migrated(store, service, &spec.task))
 }

@@ -137,7 +137,7 @@ fn write_bundle(record: &TaskRecord, dir: &TaskDir) -> Result<(), RuntimeError> 
     let files = daemon
         .and_then(secret_files::receive)
         .map_err(RuntimeError::io("receive the secrets of task", dir.path()))?;
-    let mut argv = record.image.config.command_line(&launch.command, &launch.args);
+    let mut argv = launch.main_process(record.image.config.command_line(&launch.command, &launch.args));
     if argv.first().is_none_or(String::is_empty) {
         return Err(RuntimeError::start(Origin::Task, "no command specified"));
     }

@@ -38,7 +38,7 @@ fn bad_image_pauses_update_and_remaining_old_tasks_keep_running() {
     );
     assert_eq!((paused.failed.len(), paused.completed_at), (1, None));
     cluster.run_for(secs(30));
-    assert_eq!(images(&cluster, service), all(GOOD, 2));
+    assert_eq!(images(&cluster, service), all(GOOD, 3));
     assert_eq!(update(&cluster, service), paused);
     cluster.check_assignments();
 }
@@ -377,7 +377,7 @@ fn node_outage_is_not_update_failure() {
         },
     );
     set_image(&mut cluster, service, NEXT);
-    cluster.run_for(secs(5));
+    until_starting(&mut cluster, service);
     let new = made(&cluster, service, NEXT).remove(0);
     assert!(new.monitored && new.running_at.is_none());
     cluster.silence(new.node.unwrap());

@@ -133,7 +133,7 @@ fn stack_rollback_restores_services_and_does_not_rerun_jobs() {
     let outcome = roll_back(&mut cluster).unwrap();
     assert_eq!(
         outcome.warnings,
-        ["migrate is a job, which is neither undone nor run again"]
+        ["migrate is a job that has already run, and is neither undone nor run again"]
     );
     for service in [web, proxy] {
         until_state(&mut cluster, service, UpdateState::RollbackCompleted);

@@ -142,8 +142,13 @@ fn paused_update_can_be_rolled_back_manually() {
         .filter(|task| task.spec.container.image == GOOD)
         .collect();
     cluster.rollback_service(service).unwrap();
-    assert_eq!(update(&cluster, service).slots, 1);
+    assert_eq!(
+        update(&cluster, service).slots,
+        0,
+        "the failed replica has restarted its proven spec"
+    );
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
+    cluster.run_for(secs(2));
     assert_eq!(images(&cluster, service), all(GOOD, 3));
     let live = ids(&cluster.live(service));
     assert!(ids(&others).iter().all(|task| live.contains(task)));

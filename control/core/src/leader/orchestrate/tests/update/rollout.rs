@@ -178,12 +178,17 @@ fn replica_that_keeps_failing_ends_the_rollout() {
         .find(|it| it.status.state == TaskState::Failed)
         .cloned();
     let mut observer = Observer::new(0);
+    let mut entropy = crate::testing::Seeded(1);
     for count in 1..=FAILURES_MAX {
+        let another = failed.as_deref().map(|task| Task {
+            id: TaskId::new(&mut entropy),
+            ..task.clone()
+        });
         observer.observe(
             &cluster.store,
             &Change::Task(Delta {
                 old: None,
-                new: failed.clone(),
+                new: another.map(Into::into),
             }),
         );
         let state = observer

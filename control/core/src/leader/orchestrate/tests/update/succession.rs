@@ -88,6 +88,12 @@ fn no_task_is_expected_in_crash_loop() {
             ..Behaviour::default()
         },
     );
+    // A paused update would restart the proven spec.
+    cluster
+        .update_service(service, |spec| {
+            spec.update.failure_action = FailureAction::Continue;
+        })
+        .unwrap();
     set_image(&mut cluster, service, BAD);
     cluster.run_until(secs(30), |it| !expects(it)).unwrap();
     assert_eq!(cluster.run_until(secs(120), expects), None);

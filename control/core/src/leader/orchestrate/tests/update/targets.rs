@@ -188,7 +188,7 @@ fn remaining_old_tasks_are_kept_when_update_is_reverted() {
             },
         );
         set_image(&mut cluster, service, NEXT);
-        cluster.run_for(secs(12));
+        until_starting(&mut cluster, service);
         assert_eq!(
             cluster.live(service).len(),
             if order == UpdateOrder::StartFirst { 5 } else { 4 }

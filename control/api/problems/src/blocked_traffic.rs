@@ -5,12 +5,11 @@ use std::net::IpAddr;
 
 use mesh_api::engine::service::{PortConfig, ServiceSpec};
 use mesh_api::human::{host_port, human_duration};
-use mesh_api::label::{Labels, Parsed, Rules, ServiceValues};
+use mesh_api::label::{Mode, Rules};
 use mesh_api::map::MapEdge;
+use mesh_core::features::policy;
+use mesh_model::object::Service;
 use mesh_policy::{Label, Peer, Rule, domain_key, public_subnets, service_key};
-
-use crate::learn::has_passed;
-use crate::summary::port_name;
 
 /// A change of one policy label that can deny traffic which is allowed now.
 #[derive(Debug)]
@@ -28,32 +27,24 @@ pub enum Impact {
     Blocked(String),
     /// The verdict depends on an address or name that the service map does not record.
     Unknown(String),
+    /// The clients of a published port that is removed can use a new route to the same port of the service.
+    Rerouted(String),
 }
 
-/// Returns the restrictions that result from changing the labels of `service` from `before` to `after`.
-pub fn restrictions(
-    service: &str,
-    before: &Labels,
-    after: &Labels,
-    denies_by_default: bool,
-) -> Vec<Restriction> {
-    let enforced = |labels: &Labels, label: Label| {
-        let labels = Parsed::<ServiceValues>::from(labels.clone());
-        let default = (denies_by_default && label == Label::Allow).then(Rules::default);
-        labels
-            .parsed()
-            .rules(label)
-            .cloned()
-            .or(default)
-            .filter(|_| !labels.parsed().audit)
+/// Returns the restrictions that result from changing a service from `old` to `new`. `default` is the cluster's policy.
+pub fn restrictions(old: &Service, new: &Service, default: Mode) -> Vec<Restriction> {
+    let enforced = |service: &Service, label: Label| {
+        let policy = policy::of_service(service, default, &[label])?;
+        Some(policy.list(label).filter(|list| !list.audit)?.rules.clone())
     };
     let restriction = |label: Label| {
-        let (before, after) = (enforced(before, label), enforced(after, label)?);
+        let before = enforced(old, label);
+        let after = enforced(new, label)?;
         let is_narrower = before
             .as_ref()
             .is_none_or(|rules| rules.iter().any(|rule| !after.contains(rule)));
         is_narrower.then(|| Restriction {
-            service: service.to_owned(),
+            service: new.spec.name.to_string(),
             label,
             before,
             after,
@@ -72,7 +63,7 @@ impl Restriction {
         };
         let applies = label == self.label && owner.name == self.service && edge.caller != edge.target;
         if !applies
-            || !has_passed(edge)
+            || !edge.has_passed()
             || self
                 .before
                 .as_ref()
@@ -177,7 +168,19 @@ pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Im
             .values()
             .all(|heir| aliases(heir).is_disjoint(&aliases(old)))
     };
-    (is_cut && edge.target.is_service() && has_passed(edge)).then(|| Impact::Blocked(describe(edge)))
+    if !is_cut || !edge.target.is_service() || !edge.has_passed() {
+        return None;
+    }
+    let has_route = |spec: &ServiceSpec| spec.routing().ports().any(|port| port == edge.port);
+    let is_rerouted = edge.caller.kind == "outside"
+        && edge.protocol == "tcp"
+        && new.is_some_and(has_route)
+        && !has_route(old);
+    Some(if is_rerouted {
+        Impact::Rerouted(describe(edge))
+    } else {
+        Impact::Blocked(describe(edge))
+    })
 }
 
 fn describe(edge: &MapEdge) -> String {
@@ -193,7 +196,7 @@ fn describe(edge: &MapEdge) -> String {
     format!(
         "{} -> {}, {used}",
         edge.caller.name,
-        host_port(&edge.target.name, port_name(edge))
+        host_port(&edge.target.name, edge.port_name())
     )
 }
 
@@ -252,10 +255,67 @@ fn covers(peer: &Peer, edge: &MapEdge, target: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_api::label::{ALLOW, CLIENTS, EGRESS, POLICY};
+    use mesh_api::label::{ALLOW, CLIENTS, EGRESS, HTTP, POLICY};
+    use mesh_api::map::{EdgeTraffic, MapParty};
+    use mesh_core::testing::{VirtualCluster, service_spec};
 
     use super::*;
-    use crate::testing::{denied_edge, edge};
+
+    /// `(KIND)` has the kind `KIND`, a name with a dot is external, and any other name is a service.
+    fn party(name: &str) -> MapParty {
+        let kind = name.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+        let otherwise = if name.contains('.') { "external" } else { "service" };
+        MapParty {
+            kind: kind.unwrap_or(otherwise).to_owned(),
+            name: name.to_owned(),
+            stack: String::new(),
+        }
+    }
+
+    fn edge(caller: &str, target: &str, port: u16) -> MapEdge {
+        MapEdge {
+            caller: party(caller),
+            target: party(target),
+            port,
+            protocol: "tcp".to_owned(),
+            traffic: EdgeTraffic {
+                opened: 60,
+                ..EdgeTraffic::default()
+            },
+        }
+    }
+
+    fn denied_edge(caller: &str, target: &str, port: u16) -> MapEdge {
+        MapEdge {
+            traffic: EdgeTraffic {
+                denied: 3,
+                ..EdgeTraffic::default()
+            },
+            ..edge(caller, target, port)
+        }
+    }
+
+    #[test]
+    fn route_that_replaces_port_blocks_nothing() {
+        let text =
+            r#"{"EndpointSpec": {"Ports": [{"Protocol": "tcp", "PublishedPort": 8080, "TargetPort": 80}]}}"#;
+        let before = [(
+            "web".to_owned(),
+            mesh_api::decode::decode(text.as_bytes()).unwrap(),
+        )]
+        .into();
+        let impact = |route: &str| {
+            let mut spec = ServiceSpec::default();
+            spec.labels.insert(HTTP.to_owned(), route.to_owned());
+            disconnection(
+                &before,
+                &[("web".to_owned(), spec)].into(),
+                &edge("(outside)", "web", 80),
+            )
+        };
+        assert!(matches!(impact("shop.example:80"), Some(Impact::Rerouted(_))));
+        assert!(matches!(impact("shop.example:81"), Some(Impact::Blocked(_))));
+    }
 
     #[test]
     fn removed_network_or_port_is_reported() {
@@ -317,6 +377,8 @@ mod tests {
 
     #[test]
     fn only_newly_denied_traffic_is_reported() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        let id = cluster.create_service(service_spec("db", 1)).unwrap();
         for (key, before, after, traffic, expected) in [
             (ALLOW, "app, worker", "app", edge("worker", "db", 80), "blocked"),
             (ALLOW, "app", "app:80/udp", edge("app", "db", 80), "blocked"),
@@ -352,14 +414,18 @@ mod tests {
             (EGRESS, "", "10.0.0.0/8", edge("db", "10.0.0.1", 80), ""),
         ] {
             let [old, new] = [before, after].map(|value| {
-                Labels::from_iter((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())))
+                let mut service = Service::clone(cluster.store.service(id).unwrap());
+                let label = (!value.is_empty()).then(|| (key.to_owned(), value.to_owned()));
+                service.spec.labels.extend(label);
+                service
             });
-            let found = match restrictions("db", &old, &new, true)
+            let found = match restrictions(&old, &new, Mode::Deny)
                 .iter()
                 .find_map(|it| it.impact(&traffic))
             {
                 Some(Impact::Blocked(_)) => "blocked",
                 Some(Impact::Unknown(_)) => "unknown",
+                Some(Impact::Rerouted(_)) => "rerouted",
                 None => "",
             };
             assert_eq!(found, expected, "{key} from {before} to {after}: {traffic:?}");
