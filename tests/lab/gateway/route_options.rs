@@ -59,7 +59,7 @@ fn route_options_reach_the_gateway() {
     expect(
         "echo me:bad | meshctl secret rotate -d shop_admins -",
         1,
-        "removed shop_admins.v3",
+        "nothing was changed, because of service shop_web",
     );
     expect(
         "htpasswd -nbB me three | meshctl secret rotate -d shop_admins -",

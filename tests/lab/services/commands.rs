@@ -152,8 +152,8 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     );
     assert_eq!(
         images(&lab, "web"),
-        [("mesh/whoami:1".to_owned(), 2)].into(),
-        "the other tasks should keep running"
+        [("mesh/whoami:1".to_owned(), 3)].into(),
+        "no task should stop for a successor without an image"
     );
     let tasks = lab.ctl(&["service", "ps", "--no-trunc", "web"]).ok();
     assert!(

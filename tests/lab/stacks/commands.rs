@@ -280,9 +280,13 @@ fn task_that_is_stopped_before_it_handles_signals_ends_without_being_killed() {
         .as_str()
         .unwrap();
     lab.must("stack stop --detach shop");
+    let deadline = format!(
+        "/proc/{}/root/run/mesh/tasks/{}/stop.json",
+        lab.daemon(1),
+        task.id
+    );
     lab.wait("the stop signal", || {
-        let found = lab.shell(lab.disk(1), "find . -name stop.json");
-        found.stdout.contains("stop.json").then_some(())
+        std::fs::exists(&deadline).unwrap().then_some(())
     });
     lab.ctl(&["exec", "--detach", container, "sh", "-c", "echo >/go"])
         .ok();

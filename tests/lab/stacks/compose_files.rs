@@ -102,17 +102,22 @@ fn failed_migration_fails_the_deploy_and_old_version_keeps_serving() {
         assert_eq!(failed.code, 1, "{failed:?}");
         for message in [
             "shop_migrate: output: psql:/migration.sql:1: ERROR:  syntax error at or near \"TABEL\"",
-            "failed and will not be restarted: task: non-zero exit (3)",
-            "shop_app: dependency shop_migrate has failed",
+            "has failed: task: non-zero exit (3)",
+            "shop_migrate has already run with revision 2, and its work is not undone",
+            "the stack is back at revision 1",
         ] {
             assert!(failed.stderr.contains(message), "{failed:?}");
         }
         assert_eq!(task_ids(&lab, "shop_app"), first);
-        assert_eq!(
-            project.stack("diff").ok(),
-            "~ service shop_migrate\n    the job has failed and runs again\n\
-             ~ service shop_app\n    its unfinished update continues\n"
-        );
+        let diff = project.stack("diff").ok();
+        for change in [
+            "~ service shop_migrate",
+            "the job runs again",
+            "~ service shop_app",
+            "its tasks are replaced",
+        ] {
+            assert!(diff.contains(change), "{diff}");
+        }
 
         deploy(2, "CREATE TABLE release2 ();").ok();
         assert_eq!(

@@ -95,12 +95,12 @@ impl Gallery {
             .unwrap_or_else(|| panic!("{printed}"))
             .lines();
         // A progress line starts with the name of its service.
-        let changes: Vec<_> = lines
+        let reported: Vec<_> = lines
             .filter(|it| !(is_slow && it.starts_with("gallery_")))
             .collect();
-        assert_eq!(changes.len(), changed.len(), "{printed}");
+        assert_eq!(reported.len(), changed.len(), "{printed}");
         for name in changed {
-            assert!(changes.iter().any(|it| it.contains(name)), "{printed}");
+            assert!(reported.iter().any(|it| it.contains(name)), "{printed}");
         }
     }
 

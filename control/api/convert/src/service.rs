@@ -23,10 +23,9 @@ use mesh_model::spec::{
     Spelling, TaskSpec, UpdateConfig,
 };
 
-use super::ConvertError;
 use super::{
-    container, container_options, labels, mode, nanos, network, placement, policy, service_status, spelling,
-    time_text,
+    ConvertError, container, container_options, labels, mode, nanos, network, placement, policy,
+    service_status, spelling, time_text,
 };
 
 /// Validates and converts a service spec, resolving network names in `store`. Fails if a field is invalid or

@@ -9,8 +9,7 @@ use mesh_core::status::condition::{Assessment, End, probably_serves};
 use mesh_core::status::rollout::{Completion, Failure, Observer, State};
 use mesh_core::status::{Counts, Obstacle, Replica, ambiguous_names};
 use mesh_core::store::Store;
-use mesh_model::label::STOPPED;
-use mesh_model::label::{PROTOCOL, TRANSLATE_IPV6};
+use mesh_model::label::{PROTOCOL, STOPPED, TRANSLATE_IPV6};
 use mesh_model::object::{
     CanaryStage, ContainerStatus, Health, LISTENING_MAX, ScheduleStatus, Service, TaskCause, UpdateState,
 };

@@ -165,6 +165,7 @@ impl<'a> Deployment<'a> {
             // The first write of an object has already checked its version.
             if write.key().is_some_and(|key| !self.written.insert(key))
                 && let Write::Put { expect, .. } | Write::Delete { expect, .. } = write
+                && *expect != Expect::New
             {
                 *expect = Expect::Any;
             }

@@ -9,8 +9,7 @@ use mesh_model::id::Entropy;
 use mesh_model::object::Revision;
 use mesh_model::time::Timestamp;
 
-use crate::command::stack::is_stopped;
-use crate::command::stack::{HISTORY_RETENTION, forget_history, retreat};
+use crate::command::stack::{HISTORY_RETENTION, forget_history, is_stopped, retreat};
 use crate::leader::orchestrate::succession::start_grace;
 use crate::leader::orchestrate::update_status::config;
 use crate::status::rollout::{Failure, Observer, StackRollout, State};

@@ -99,9 +99,9 @@ pub enum UpdateFailure {
     #[error("because {0}")]
     Canary(#[n(0)] String),
     /// The stack's revision has failed in this service.
-    #[n(3)]
+    #[cbor(n(3), tag(60005))]
     #[error("because the release of {0} has failed")]
-    Revision(#[cbor(n(0), tag(60005))] Name),
+    Revision(#[n(0)] Name),
 }
 
 impl UpdateFailure {

@@ -20,10 +20,9 @@ use crate::container_events::{ContainerAction, ContainerEvents};
 use crate::error::RuntimeError;
 use crate::grace_period::GracePeriod;
 use crate::native::clock::now;
-use crate::netns;
-use crate::signal_handler;
 use crate::sockets::Connections;
 use crate::task::{ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch};
+use crate::{netns, signal_handler};
 
 /// Maximum number of events that a subscriber can leave unread before the runtime waits for it.
 const EVENTS_MAX: usize = 256;

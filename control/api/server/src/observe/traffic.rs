@@ -29,8 +29,7 @@ use mesh_node_service::wire::decode;
 use mesh_proxy::report::OTHER_METHODS;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::Document;
-use mesh_shares::Owner;
-use mesh_shares::Shares;
+use mesh_shares::{Owner, Shares};
 use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_SECS, Party};
 use tokio::time::timeout;
 

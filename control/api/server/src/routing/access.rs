@@ -14,8 +14,7 @@ use mesh_core::store::Store;
 use mesh_model::name::Name;
 use mesh_model::user::UserRole;
 use mesh_rpc::clock::now;
-use mesh_shares::Owner;
-use mesh_shares::Shares;
+use mesh_shares::{Owner, Shares};
 use percent_encoding::percent_decode_str;
 
 use super::route::{Access, Disclosure, Endless, Route, Scope};

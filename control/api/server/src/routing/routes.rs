@@ -18,7 +18,6 @@ use super::route::Scope::{Filtered, OwnRun, OwnService, OwnStack, OwnTask, Publi
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::admin::{backup, certificates, port_test, swarm, upgrade, users};
-use crate::backups;
 use crate::docker::containers::{self, archive, debug, exec, logs, port_forward, service_logs, stats};
 use crate::docker::engine::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
@@ -34,7 +33,7 @@ use crate::observe::{
     capture, diagnostics, dns, explain, flows, metrics, notifications, paths, policy, rollout, routes,
     status, traffic, usage, watch,
 };
-use crate::stacks;
+use crate::{backups, stacks};
 
 const GET: Method = Method::GET;
 const HEAD: Method = Method::HEAD;
@@ -253,8 +252,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/stacks/{name}/env", stacks::variables::change, Leader),
     Route::new(POST, "/mesh/v1/stacks/{name}/run", stacks::run::run, Leader).takes_stack().endless(Always).deployer(OwnStack)
         .repeatable_if(|_| false),
-    Route::new(POST, "/mesh/v1/secrets/{id}/rotate", secrets_and_configs::rotate::<SecretKind>, Leader).repeatable_if(|_| false),
-    Route::new(POST, "/mesh/v1/configs/{id}/rotate", secrets_and_configs::rotate::<ConfigKind>, Leader).repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/secrets/{id}/rotate", secrets_and_configs::rotate_secret, Leader).repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/configs/{id}/rotate", secrets_and_configs::rotate_config, Leader).repeatable_if(|_| false),
     Route::new(GET, "/mesh/v1/stacks/{name}/images", stacks::images::list, Leader).deployer(OwnStack),
     Route::new(POST, "/mesh/v1/stacks/{name}/images", stacks::images::upload, Leader).streams_body().deployer(OwnStack),
     Route::new(GET, "/mesh/v1/stacks/{name}/sole-copies", stacks::images::sole_copies, Leader).deployer(OwnStack),

@@ -69,7 +69,7 @@ async fn rotation_needs_a_secret_with_a_next_version() {
     let client = Client::manager();
     let last = r#"{"Name":"old.v4294967295","Data":"MA=="}"#;
     client.post("/secrets/create", last).await;
-    for (name, expected) in [("nope", "not found"), ("old", "highest possible version number")] {
+    for (name, expected) in [("nope", "not found"), ("old", "highest possible version")] {
         let path = format!("/mesh/v1/secrets/{name}/rotate");
         let (_, message) = client.refusal("POST", &path, r#"{"Data":"Mg=="}"#).await;
         assert!(message.contains(expected), "{message}");

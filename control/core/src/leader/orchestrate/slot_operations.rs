@@ -12,14 +12,13 @@ use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::object::{Service, Task, TaskDeparture, TaskState};
 use mesh_model::spec::{MountSource, RestartCondition, ServiceMode, TaskSpec, UpdateOrder};
 
-use super::proven;
 use super::restart_policy::carried_restarts;
 use super::slot::Slot;
-use super::succession;
 use super::task_facts::{
     bind_to_volumes, is_being_vacated, is_completion, is_lost, is_unknown, serving_rank,
 };
 use super::update_status::{is_monitored_by_update, order};
+use super::{proven, succession};
 use crate::leader::draft::{Draft, with_state};
 use crate::leader::scheduler::needs_place_of;
 use crate::store::Store;

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_model::id::NodeId;
-use mesh_model::id::ServiceId;
+use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::object::{Health, Service, Task, TaskState};
 use mesh_model::time::Timestamp;
 

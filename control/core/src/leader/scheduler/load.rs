@@ -96,8 +96,14 @@ impl NodeLoads {
     /// Returns the load of only the node `id`, as if the tasks `omitted` had ended.
     pub(super) fn of_node_without(store: &Store, id: NodeId, omitted: &[TaskId]) -> Self {
         let mut loads = Self::default();
-        if let Some(node) = store.node(id) {
-            loads.put_node(node);
+        let mut gone = omitted.iter().filter_map(|task| store.task(*task));
+        let frees_ports = gone.any(|task| task.may_be_running() && task.spec.container.options.host_network);
+        if let Some(mut node) = store.node(id).cloned() {
+            if frees_ports {
+                // The node cannot tell the ports of a task in its own network from those of other programs.
+                Arc::make_mut(&mut node).description.listening.clear();
+            }
+            loads.put_node(&node);
         }
         for task in store.node_tasks(id).filter(|task| !omitted.contains(&task.id)) {
             loads.set_task(task.id, Some(task));

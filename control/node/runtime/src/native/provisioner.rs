@@ -10,14 +10,13 @@ use mesh_image::InUse;
 use mesh_model::id::TaskId;
 use mesh_model::spec::Propagation;
 
-use super::NativeConfig;
 use super::cgroup::Cgroups;
 use super::image::ImageStore;
 use super::log_store::{LogStore, part_bytes};
 use super::mounts::{self, TaskMount, TaskSource};
 use super::task_dir::{FORMAT, OciSettings, TaskDir, TaskRecord};
 use super::volumes::VolumeStore;
-use super::{clock, init, oci};
+use super::{NativeConfig, clock, init, oci};
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, random_id, remove_dir_all};
 use crate::health::HealthCheck;

@@ -12,6 +12,7 @@ use mesh_convert::{content, service};
 use mesh_core::command::{Refusal, create_content, remove_content, rotate_content, update_content};
 use mesh_core::store::ContentKind;
 use mesh_model::content::Content;
+use mesh_model::id::{ConfigKind, SecretKind};
 use mesh_rpc::clock::now;
 
 use super::services::change_warnings;
@@ -120,11 +121,30 @@ pub async fn remove<K: ContentKind>(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Handles `POST /mesh/v1/secrets/ID/rotate` and `POST /mesh/v1/configs/ID/rotate`.
+/// Handles `POST /mesh/v1/secrets/ID/rotate`.
 ///
 /// Creates the next version with the `Data` in the body, and gives it to all users of older versions in one transaction.
 /// `ID` is the name of any version. Returns a `Rotated` without waiting for the tasks.
-pub async fn rotate<K: ContentKind>(
+pub async fn rotate_secret(
+    api: State<ClusterApi>,
+    id: Path,
+    body: Json<ContentSpec>,
+) -> Result<JsonResponse<Rotated>, ApiError> {
+    rotate::<SecretKind>(api, id, body).await
+}
+
+/// Handles `POST /mesh/v1/configs/ID/rotate`.
+///
+/// Rotates a config in the same way as a secret.
+pub async fn rotate_config(
+    api: State<ClusterApi>,
+    id: Path,
+    body: Json<ContentSpec>,
+) -> Result<JsonResponse<Rotated>, ApiError> {
+    rotate::<ConfigKind>(api, id, body).await
+}
+
+async fn rotate<K: ContentKind>(
     State(api): State<ClusterApi>,
     Path(name): Path,
     Json(wanted): Json<ContentSpec>,

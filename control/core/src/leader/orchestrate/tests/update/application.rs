@@ -65,6 +65,12 @@ fn stop(cluster: &mut VirtualCluster) {
     cluster.run_for(secs(30));
 }
 
+fn remove(cluster: &mut VirtualCluster) {
+    let plan = Deployment::new(&cluster.store, &options(), cluster.now, &mut Seeded(9)).remove(History::Keep);
+    cluster.commit(&plan.unwrap().transaction).unwrap();
+    cluster.run_for(secs(30));
+}
+
 fn start(cluster: &mut VirtualCluster) {
     cluster
         .commit(&stack::start(&cluster.store, "shop", cluster.now).unwrap())
@@ -306,12 +312,6 @@ fn stopped_stack_starts_with_its_scale_and_revisions() {
 #[test]
 fn removed_stack_can_be_brought_back_for_seven_days() {
     let mut cluster = cluster();
-    let remove = |cluster: &mut VirtualCluster| {
-        let plan =
-            Deployment::new(&cluster.store, &options(), cluster.now, &mut Seeded(9)).remove(History::Keep);
-        cluster.commit(&plan.unwrap().transaction).unwrap();
-        cluster.run_for(secs(30));
-    };
     deploy(&mut cluster, &[public("web", GOOD)]);
     remove(&mut cluster);
     cluster.new_leader_at(cluster.now + HISTORY_RETENTION.saturating_sub(secs(600)));
@@ -379,4 +379,19 @@ fn service_with_own_data_does_not_run_twice_as_one_off_command() {
     };
     assert!(run(&[]).unwrap_err().to_string().contains("second instance"));
     run(&["psql".to_owned()]).unwrap();
+}
+
+#[test]
+fn deployment_of_removed_stack_begins_a_new_history() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, &[public("web", GOOD)]);
+    remove(&mut cluster);
+    deploy(&mut cluster, &[public("web", NEXT)]);
+    assert_eq!(running_images(&cluster, "web"), all(NEXT, 1));
+    let revisions: Vec<_> = cluster
+        .store
+        .revisions("shop")
+        .map(|it| (it.number, it.has_succeeded))
+        .collect();
+    assert_eq!(revisions, [(1, true)]);
 }
