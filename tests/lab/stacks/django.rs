@@ -254,13 +254,16 @@ fn crashing_release_loses_no_request() {
         let failed = gallery.deploy("crashing");
         assert_eq!(failed.code, 1, "{failed:?}");
         for text in [
-            "No module named",
+            "Worker failed to boot",
             "gallery_migrate has already run",
             "back at revision 1",
         ] {
             assert!(failed.stdout.contains(text), "{text:?} is missing in {failed:?}");
         }
     });
+    // If two workers fail at once, gunicorn's own traceback pushes the cause out of the deployment's excerpt.
+    let logs = gallery.shell("meshctl service logs gallery_web 2>&1").ok();
+    assert!(logs.contains("No module named"), "{logs}");
     gallery.assert_runs("1");
     assert_eq!(gallery.tasks_except(&["worker"]), untouched);
 }
