@@ -384,20 +384,24 @@ fn lost_requests(name: &str, impair: impl FnOnce(&Lab, &Disks<'_>)) -> usize {
     let task = create_on_worker(&lab, "");
     lab.wait_converged();
     let stop = AtomicBool::new(false);
-    let requests = thread::scope(|scope| {
+    let (requests, outage) = thread::scope(|scope| {
         let stopped = StopOnDrop(&stop);
         let requests = scope.spawn(|| lab.client(|| load(&[on(2, 8080)], RATE, &stop)));
         impair(&lab, &disks);
+        let crashed = Instant::now();
         crash_and_await_restart(&lab, &task);
+        let outage = crashed.elapsed();
         drop(stopped);
-        requests.join().unwrap()
+        (requests.join().unwrap(), outage)
     });
+    // A request that waits for its timeout keeps the client from sending the following ones, which are lost too.
+    let due = usize::try_from((outage * RATE).as_secs()).unwrap();
+    let lost = requests.failed.len().max(due);
     println!(
-        "{name}: {} requests served, {} lost",
-        requests.done,
-        requests.failed.len()
+        "{name}: {} requests served, {lost} lost in {outage:?}",
+        requests.done
     );
-    requests.failed.len()
+    lost
 }
 
 #[test]
