@@ -28,7 +28,7 @@ enum Stuck {
 }
 
 impl Stuck {
-    fn spoil(self, spec: &mut ServiceSpec) {
+    fn prepare_release(self, spec: &mut ServiceSpec) {
         let image = match self {
             Self::NotListening => SILENT_IMAGE,
             Self::Paused => CRASHING_IMAGE,
@@ -162,7 +162,7 @@ fn old_version_survives(stuck: Stuck) {
         spec.update.failure_action = FailureAction::Pause;
         let mut trial = Trial::new(seed);
         trial.deploy(spec.clone());
-        stuck.spoil(&mut spec);
+        stuck.prepare_release(&mut spec);
         trial.deploy(spec);
 
         // A canary has replaced one task, and so has a new task that must not run beside the old one.

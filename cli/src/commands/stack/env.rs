@@ -9,7 +9,7 @@ use mesh_api::mesh::StackVariablesChange;
 use mesh_compose::Variables;
 use serde_json::Value;
 
-use super::files::local_context;
+use super::files::{local_context, read_text};
 use super::name::{StackOption, stack_path};
 use crate::client::Client;
 use crate::error::CliError;
@@ -163,15 +163,7 @@ async fn list(args: LsArgs, client: &Client, output: &mut Output) -> Result<(), 
 
 /// Reads an environment file as a deployment would. Fails if it is invalid or has no variable to store.
 fn import(file: &str, output: &mut Output) -> Result<Variables, CliError> {
-    let text = if file == "-" {
-        mesh_text::read(std::io::stdin())
-    } else {
-        mesh_text::read_file(file)
-    };
-    let text = text.map_err(|source| CliError::File {
-        path: file.to_owned(),
-        source,
-    })?;
+    let text = read_text(file)?;
     let (mut variables, warnings) = local_context()?.read_env_file(Path::new(file), &text)?;
     // A mangled password would override the right one on every machine.
     if let Some(warning) = warnings.first() {

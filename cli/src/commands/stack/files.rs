@@ -96,15 +96,7 @@ impl FileFlags {
             paths = discover(&context)?;
         }
         let sources = paths.iter().map(|path| {
-            let text = if path == "-" {
-                mesh_text::read(io::stdin())
-            } else {
-                mesh_text::read_file(path)
-            };
-            let text = text.map_err(|source| CliError::File {
-                path: path.clone(),
-                source,
-            })?;
+            let text = read_text(path)?;
             Ok(SourceFile {
                 name: if path == "-" { STDIN } else { path }.to_owned(),
                 text,
@@ -279,6 +271,19 @@ fn stat(path: &Path) -> Option<FileInfo> {
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     mesh_text::read_bytes(File::open(path)?)
+}
+
+/// Reads the file at `path`, or standard input for `-`.
+pub fn read_text(path: &str) -> Result<String, CliError> {
+    let text = if path == "-" {
+        mesh_text::read(io::stdin())
+    } else {
+        mesh_text::read_file(path)
+    };
+    text.map_err(|source| CliError::File {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]

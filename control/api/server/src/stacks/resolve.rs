@@ -196,9 +196,10 @@ impl Resolved {
 
     /// Adds the temporary secrets and configs of the request's only service to `deployment`, and returns that service.
     pub fn one_off_spec(&self, deployment: &mut Deployment<'_>) -> Result<Spec, ApiError> {
-        let ([wanted], [image]) = (&self.request.services[..], &self.images[..]) else {
+        let [wanted] = &self.request.services[..] else {
             return Err(ApiError::field("Definition", "expected exactly one service"));
         };
+        let image = &self.images[0];
         let secrets = put_contents(
             &self.request.secrets,
             |spec| deployment.put_one_off_content::<SecretKind>(spec),

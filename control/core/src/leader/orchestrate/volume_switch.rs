@@ -56,12 +56,12 @@ pub(super) fn follow_volumes(
         store.volume_users(set).any(|user| {
             user.status.state == TaskState::Running
                 && user.node != Some(node)
-                && !serves_somebody(store, user)
+                && !may_have_callers(store, user)
         })
     };
     let must_stop = |task: &Task| {
         let is_idle = serving_rank(task) == 0 && !task.is_job_in_progress();
-        is_idle || (is_prepared && !(serves_somebody(store, task) && has_workers()))
+        is_idle || (is_prepared && !(may_have_callers(store, task) && has_workers()))
     };
     let stopping: Vec<_> = elsewhere.into_iter().filter(|task| must_stop(task)).collect();
     lost.into_iter()
@@ -71,7 +71,7 @@ pub(super) fn follow_volumes(
 
 /// Returns whether clients or other services may call `task`. A port alone does not count for a service that depends on
 /// others while none depends on it, because workers often listen for health checks and metrics.
-fn serves_somebody(store: &Store, task: &Task) -> bool {
+fn may_have_callers(store: &Store, task: &Task) -> bool {
     let Some(service) = store.service(task.service) else {
         return false;
     };

@@ -231,7 +231,8 @@ fn settings_in_the_file_win() {
         failure_action: true,
         ..Written::default()
     };
-    let (start, stop) = (UpdateOrder::StartFirst, UpdateOrder::StopFirst);
+    let start = UpdateOrder::StartFirst;
+    let stop = UpdateOrder::StopFirst;
     assert_eq!(
         chosen(Written::default()),
         (start, FailureAction::Rollback, start)
