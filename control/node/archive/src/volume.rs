@@ -15,6 +15,7 @@ mod stamp;
 mod survey;
 mod sync;
 mod writer;
+mod writes;
 
 use std::ffi::OsStr;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -20,6 +20,7 @@ use super::reader::{Found, Opener, each_block, extents, open_top, status_of, wal
 use super::stamp::{Baseline, Stamp};
 use super::survey::{Survey, Surveyed};
 use super::writer::Writer;
+use super::writes::Writes;
 use super::{Entry, EntryKind};
 use crate::walk::is_gone;
 use crate::with_path;
@@ -93,6 +94,8 @@ pub struct Snapshot {
     in_place: HashMap<PathBuf, InPlace>,
     /// The further hard links of the files that stay in place.
     links: Vec<Entry>,
+    /// The writes to the files that are kept open.
+    writes: Option<Writes>,
 }
 
 /// A file that the copy lacks.
@@ -111,6 +114,7 @@ impl Snapshot {
             copied: HashMap::new(),
             in_place: HashMap::new(),
             links: Vec::new(),
+            writes: None,
         }
     }
 
@@ -153,11 +157,17 @@ impl Snapshot {
             may_open &= open
                 .as_ref()
                 .is_none_or(|it| u64::from(it.as_raw_fd().unsigned_abs()) < open_max);
-            let open = open.filter(|it| may_open && has_stamp(it, surveyed.stamp));
+            let open = open.filter(|it| may_open && self.watch(it) && has_stamp(it, surveyed.stamp));
             self.in_place
                 .insert(surveyed.path.clone(), InPlace { surveyed, open });
         }
         Ok(needed)
+    }
+
+    /// Returns `false` if writes to `file` would go unnoticed.
+    fn watch(&mut self, file: &File) -> bool {
+        self.writes = self.writes.take().or_else(|| Writes::new().ok());
+        self.writes.as_ref().is_some_and(|it| it.watch(file).is_ok())
     }
 
     fn can_clone(&self, file: &File) -> bool {
@@ -235,14 +245,20 @@ impl Snapshot {
         let mut in_place = in_place.into_iter().peekable();
         let mut archive = TarWriter::start(to)?;
         let mut opener = Opener::default();
+        let mut writes = self.writes;
+        let mut append = |file: InPlace, archive: &mut TarWriter<_>| {
+            file.append_to(archive, writes.as_mut(), |path| {
+                opener.open_beneath(&source, path)
+            })
+        };
         for copied in Survey::of(&self.copy)?.files {
             while let Some(file) = in_place.next_if(|it| it.surveyed.position() < copied.position()) {
-                file.append_to(&mut archive, |path| opener.open_beneath(&source, path))?;
+                append(file, &mut archive)?;
             }
             archive.append_beneath(&copy, &copied.path)?;
         }
         for file in in_place {
-            file.append_to(&mut archive, |path| opener.open_beneath(&source, path))?;
+            append(file, &mut archive)?;
         }
         for link in &self.links {
             archive.append(link, None)?;
@@ -260,21 +276,25 @@ impl InPlace {
     fn append_to(
         self,
         archive: &mut TarWriter<impl Write>,
+        writes: Option<&mut Writes>,
         open: impl FnOnce(&Path) -> io::Result<(File, Statx)>,
     ) -> io::Result<()> {
         let Self { surveyed, open: kept } = self;
+        let mut writes = writes.filter(|_| kept.is_some());
         let changed = || io::Error::other(Changed(Some(surveyed.path.clone())));
         let file = match kept.map_or_else(|| open(&surveyed.path).map(|(file, _)| file), Ok) {
             Err(error) if is_gone(&error) => return Err(changed()),
             opened => opened.map_err(|error| with_path(&surveyed.path, &error))?,
         };
-        let verify = || {
+        let mut verify = || {
             let status = status_of(&file)?;
             let stamp = Stamp::of(&status);
-            // Deleting a file changes its stamp, so there the size and the modification time must suffice.
+            // Deleting a file changes its stamp, so other evidence must show that it was not written. A store through
+            // mmap(2) causes no event, but changes the modification time.
             let is_only_deleted = status.stx_nlink == 0
                 && (stamp.inode, stamp.size) == (surveyed.stamp.inode, surveyed.stamp.size)
-                && (status.stx_mtime.tv_sec, status.stx_mtime.tv_nsec) == surveyed.modified;
+                && (status.stx_mtime.tv_sec, status.stx_mtime.tv_nsec) == surveyed.modified
+                && writes.as_mut().is_some_and(|it| it.is_unwritten(stamp.inode));
             let is_intact = stamp == surveyed.stamp || is_only_deleted;
             is_intact.then_some(status).ok_or_else(changed)
         };

@@ -128,6 +128,16 @@ mod needs_root {
 
     #[test]
     fn old_file_that_changes_after_snapshot_never_reaches_archive() {
+        assert_change_is_not_archived("");
+    }
+
+    #[test]
+    fn deleting_old_file_does_not_hide_its_change() {
+        assert_change_is_not_archived("rm b/2");
+    }
+
+    /// Changes a file after a snapshot without changing its size and modification time, and then runs `script`.
+    fn assert_change_is_not_archived(script: &str) {
         let [source, copy, restored] = [(); 3].map(|()| directory());
         let source = source.path();
         let Some(baseline) = settled(source, OLD_FILES) else {
@@ -137,7 +147,7 @@ mod needs_root {
         let expected = fs::read(source.join("b/2")).unwrap();
         shell(
             source,
-            "printf x | dd of=b/2 conv=notrunc; touch -d @1000000000 b/2",
+            &format!("printf changed | dd of=b/2 conv=notrunc; touch -d @1000000000 b/2; {script}"),
         );
         let mut archive = Vec::new();
         if let Err(error) = snapshot.write_tar(&mut archive) {
