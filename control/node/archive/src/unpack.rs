@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, RawMode, Timespec, Timestamps, Uid, chownat, fchmod, fchown,
-    futimens, linkat, mkdirat, openat, statat, symlinkat, unlinkat,
+    futimens, linkat, mkdirat, openat, renameat, statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
@@ -112,11 +113,7 @@ impl Unpacker<'_> {
         match kind {
             EntryType::Directory => self.directory(&name, attributes),
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                self.remove_existing(&name)?;
-                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-                let mut file = File::from(openat(&self.parent, &name, flags, Mode::RUSR | Mode::WUSR)?);
-                io::copy(entry, &mut file)?;
-                attributes.apply(&file)
+                self.file(entry, &name, &attributes)
             }
             EntryType::Symlink => {
                 self.remove_existing(&name)?;
@@ -176,12 +173,49 @@ impl Unpacker<'_> {
         }
     }
 
-    fn remove_existing(&self, name: &OsStr) -> io::Result<()> {
+    /// Returns whether a new file would replace `name`. Fails if `name` is a directory.
+    fn would_replace(&self, name: &OsStr) -> io::Result<bool> {
         match self.found(name)? {
-            None => Ok(()),
             Some(FileType::Directory) => Err(invalid_input("cannot overwrite directory with non-directory")),
-            Some(_) => Ok(unlinkat(&self.parent, name, AtFlags::empty())?),
+            found => Ok(found.is_some()),
         }
+    }
+
+    fn remove_existing(&self, name: &OsStr) -> io::Result<()> {
+        if self.would_replace(name)? {
+            unlinkat(&self.parent, name, AtFlags::empty())?;
+        }
+        Ok(())
+    }
+
+    /// Creates the file `name`. A failure leaves no partial file, and keeps the file that would have been replaced.
+    fn file(
+        &self,
+        entry: &mut Entry<'_, impl Read>,
+        name: &OsStr,
+        attributes: &Attributes,
+    ) -> io::Result<()> {
+        let draft = if self.would_replace(name)? {
+            format!(".meshctl-cp-{:x}", RandomState::new().hash_one(name)).into()
+        } else {
+            name.to_owned()
+        };
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+        let mut file = File::from(openat(&self.parent, &draft, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut complete = || {
+            if io::copy(entry, &mut file)? < entry.size() {
+                let reason = "the archive is truncated, so this file was not copied";
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
+            }
+            attributes.apply(&file)?;
+            if draft != name {
+                renameat(&self.parent, &draft, &self.parent, name)?;
+            }
+            Ok(())
+        };
+        complete().inspect_err(|_| {
+            let _ = unlinkat(&self.parent, &draft, AtFlags::empty());
+        })
     }
 
     fn directory(&mut self, name: &OsStr, attributes: Attributes) -> io::Result<()> {

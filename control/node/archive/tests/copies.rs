@@ -289,3 +289,16 @@ mod needs_root {
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 }
+
+#[test]
+fn truncated_archive_keeps_old_file_and_leaves_no_new_one() {
+    let target = TempDir::new().unwrap();
+    fs::write(target.path().join("old"), "precious").unwrap();
+    for name in ["old", "new"] {
+        let whole = archive(name, EntryType::Regular, "", &[b'x'; 2000]);
+        let error = unpacked(&whole[..1500], target.path(), "/", None).unwrap_err();
+        assert!(error.to_string().contains("is truncated"), "{error}");
+    }
+    assert_eq!(fs::read(target.path().join("old")).unwrap(), b"precious");
+    assert_eq!(fs::read_dir(target.path()).unwrap().count(), 1);
+}
