@@ -18,6 +18,7 @@ use crate::store::Store;
 pub struct Draft {
     /// The digest of the uncompressed archive.
     pub(crate) digest: Digest,
+    pub(crate) has_end_marker: bool,
     directory: TempDir,
     /// The lock that keeps writers from taking the directory for the leftover of a killed process.
     _lock: File,
@@ -45,8 +46,10 @@ impl Store {
     pub(crate) fn draft(&self, layer: impl Read, space: &FreeSpace) -> Result<Draft, ImageError> {
         let drafts = self.drafts();
         let (directory, lock) = locked_directory(&drafts).map_err(ImageError::io("write to", &drafts))?;
+        let unpacked = LayerDir(directory.path().to_owned()).create(layer, space)?;
         Ok(Draft {
-            digest: LayerDir(directory.path().to_owned()).create(layer, space)?,
+            digest: unpacked.digest,
+            has_end_marker: unpacked.has_end_marker,
             directory,
             _lock: lock,
         })

@@ -40,6 +40,15 @@ pub struct LayerSize {
     pub received: u64,
 }
 
+/// The facts about a layer's tar archive that are known once it has been unpacked.
+#[derive(Debug, Clone, Copy)]
+pub struct Unpacked {
+    /// The digest of the uncompressed archive.
+    pub digest: Digest,
+    /// Whether a block of zeros follows the last entry. Without it, only a digest can show that no entry is missing.
+    pub has_end_marker: bool,
+}
+
 impl LayerDir {
     /// Returns the path of the unpacked files, which is an overlayfs lower directory.
     pub fn tree(&self) -> PathBuf {
@@ -121,8 +130,8 @@ impl LayerDir {
 
     /// Creates the layer directory from a tar archive, which may be compressed. The directory must be empty.
     ///
-    /// Returns the digest of the uncompressed archive. Fails if the archive is invalid or cannot be stored.
-    pub fn create(&self, layer: impl Read, space: &FreeSpace) -> Result<Digest, ImageError> {
+    /// Fails if the archive is invalid or cannot be stored.
+    pub fn create(&self, layer: impl Read, space: &FreeSpace) -> Result<Unpacked, ImageError> {
         let tree = self.tree();
         fs::create_dir_all(&tree).map_err(ImageError::io("create", &tree))?;
         let archive = self.archive();
@@ -154,21 +163,25 @@ impl LayerDir {
         });
         // A failed recorder makes the unpacking fail too, so its error is the cause.
         let (digest, length) = recorded.map_err(ImageError::io("write", &archive))?;
+        let (files, has_end_marker) = files?;
         let size = LayerSize {
             archive: length,
-            files: files?,
+            files,
             received,
         };
         let path = self.size_file();
         let text = serde_json::to_vec(&size).map_err(ImageError::io("write", &path))?;
         fs::write(&path, text).map_err(ImageError::io("write", &path))?;
-        Ok(digest)
+        Ok(Unpacked {
+            digest,
+            has_end_marker,
+        })
     }
 }
 
-/// Unpacks a tar archive into the directory `tree`, and returns the total file size in bytes. Any data after the end of
-/// the archive is read too, because the layer's digest must include it.
-fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64, ImageError> {
+/// Unpacks a tar archive into the directory `tree`, and returns the total file size in bytes and whether the archive has
+/// an end marker. Any data after that marker is read too, because the layer's digest must include it.
+fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<(u64, bool), ImageError> {
     let broken = |error| {
         ImageError::from_wrapped(error)
             .unwrap_or_else(|error| ImageError::archive(format!("corrupt layer: {error}")))
@@ -200,9 +213,10 @@ fn unpack(reader: &mut impl Read, tree: &Path, space: &FreeSpace) -> Result<u64,
         io::copy(&mut entry, &mut io::sink()).map_err(broken)?;
         limiter.next_header();
     }
+    let has_end_marker = limiter.headers.borrow().len() as u64 >= BLOCK;
     limiter.unlimited();
     io::copy(&mut &limiter, &mut io::sink()).map_err(broken)?;
-    extractor.finish()
+    Ok((extractor.finish()?, has_end_marker))
 }
 
 /// A reader that limits the header size of each tar entry. The `tar` crate buffers long names and attributes in memory

@@ -132,6 +132,11 @@ impl Store {
         if found == Digest::of(b"") {
             return Err(ImageError::archive("the input is empty".to_owned()));
         }
+        if !draft.has_end_marker {
+            return Err(ImageError::archive(
+                "it is truncated, because it lacks tar's end marker",
+            ));
+        }
         let mut writer = self.lock()?;
         writer.add_layer(draft);
         let created = Timestamp::now().to_string();

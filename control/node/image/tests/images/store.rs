@@ -124,6 +124,18 @@ fn extended_attribute_may_contain_newlines() {
 }
 
 #[test]
+fn truncated_import_keeps_the_tag() {
+    let (_dir, store) = store();
+    let root = Layer::default().file("a", "a").file("b", "b").build();
+    let whole = store.import(root.as_slice(), Some("app:1"), &[], "").unwrap();
+    for length in [0, 100, 512, 513, 600, 1024, 1537, 2048] {
+        let cut = store.import(&root[..length], Some("app:1"), &[], "");
+        assert!(cut.is_err(), "{length} bytes");
+    }
+    assert_eq!(store.resolve("app:1").unwrap().id, whole.id);
+}
+
+#[test]
 fn pax_header_without_magic_is_rejected_before_reading_its_data() {
     let (_dir, store) = store();
     let (mut header, mut layer) = (tar::Header::new_old(), tar::Builder::new(Vec::new()));
@@ -523,13 +535,16 @@ fn tag_moves_to_newly_imported_image() {
 fn truncated_layer_is_accepted_if_it_lacks_only_tar_padding() {
     let (_dir, store) = store();
     let layer = Layer::default().file("a", "text").build();
-    let import = |length: usize| store.import(&layer[..length], None, &[], "");
-    let id = import(512 + 4).unwrap().id.to_string();
+    let load = |length: usize| {
+        let cut = layer[..length].to_vec();
+        store.load(docker_archive(&config(&[&cut]), &[&cut], &[]).as_slice())
+    };
+    let id = load(512 + 4).unwrap()[0].id.to_string();
     assert_eq!(
         fs::read_to_string(store.resolve(&id).unwrap().layers[0].join("a")).unwrap(),
         "text"
     );
     for truncated in [512 + 3, 1024 + 100] {
-        assert!(import(truncated).is_err(), "{truncated}");
+        assert!(load(truncated).is_err(), "{truncated}");
     }
 }
