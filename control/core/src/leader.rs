@@ -170,7 +170,8 @@ impl Leader {
     /// Gives the other nodes time to boot before their tasks are replaced. Call this on the first leader after the
     /// managers' machines have booted, as after a power cut. Otherwise the fastest machine would get all tasks.
     pub fn await_boot(&mut self) {
-        if self.store.nodes().nth(1).is_some() {
+        // The first node of a new cluster has nothing to wait for.
+        if self.store.nodes().nth(1).is_some() || self.store.services().next().is_some() {
             self.liveness.await_boot();
         }
     }

@@ -66,7 +66,7 @@ pub(super) struct Liveness {
     /// Nodes that have announced a restart of their daemon. Such a node may miss heartbeats for `RESTART_GRACE`. This
     /// grace period is not shortened if the node sends another heartbeat before it restarts.
     restarting: BTreeSet<NodeId>,
-    /// Nodes that have not connected since the managers booted. They get no new tasks.
+    /// Nodes that have not reported their tasks since the managers booted. They get no new tasks.
     booting: BTreeSet<NodeId>,
     /// Nodes whose stored state may need updating.
     changed: BTreeSet<NodeId>,
@@ -282,7 +282,6 @@ impl Liveness {
     ) -> Option<SessionId> {
         self.changed.insert(node);
         self.restarting.remove(&node);
-        self.booting.remove(&node);
         let before = self.sessions.get(&node).filter(|session| session.id == id);
         let unschedulable_reason = before.map_or_default(|session| session.unschedulable_reason.clone());
         let has_reported = before.is_some_and(|session| session.has_reported);
@@ -372,6 +371,7 @@ impl Liveness {
         if let Some(session) = self.sessions.get_mut(&node) {
             session.has_reported = true;
         }
+        self.changed.extend(self.booting.take(&node));
     }
 
     /// Returns the node's current session.
@@ -383,8 +383,8 @@ impl Liveness {
     pub(super) fn set_unschedulable(&mut self, node: NodeId, reason: String) {
         if let Some(session) = self.sessions.get_mut(&node) {
             session.unschedulable_reason = reason;
-            session.has_reported = true;
             self.changed.insert(node);
+            self.record_report(node);
         }
     }
 
@@ -571,7 +571,9 @@ impl Liveness {
             .get(&node.id)
             .filter(|_| self.restarting.contains(&node.id));
         let restarted_by = restarts.map(|deadline| deadline.down_at);
-        match self.sessions.get(&node.id) {
+        // A node that has booted is not ready while the store shows its tasks from before. Adoption needs its session.
+        let is_known = !self.booting.contains(&node.id) || node.status.awaits_adoption;
+        match self.sessions.get(&node.id).filter(|_| is_known) {
             // The orchestrator would otherwise trust the statuses from before the outage, and give up replacements.
             Some(session) if is_alive && !session.has_reported && has_unconfirmed_tasks(store, &node) => {}
             Some(session) if is_alive => {
@@ -586,7 +588,7 @@ impl Liveness {
             }
             None if is_alive && self.booting.contains(&node.id) && node.status.state == NodeState::Ready => {
                 node.status.state = NodeState::Unknown;
-                "waiting for the node to connect after the managers have booted"
+                "waiting for the node to report its tasks after the managers have booted"
                     .clone_into(&mut node.status.message);
             }
             None if is_alive && self.booting.contains(&node.id) => {}

@@ -1,5 +1,7 @@
 //! Tests of what happens to tasks when their node goes down or is drained, paused or removed.
 
+use mesh_model::object::NodeState;
+
 use super::*;
 
 #[test]
@@ -369,6 +371,21 @@ fn replicas_stay_spread_when_workers_boot_late_after_power_cut() {
         (by_node(&cluster, service), cluster.running(service)),
         (before, 6)
     );
+}
+
+#[test]
+fn only_node_is_not_ready_after_power_cut_until_it_has_reported_its_tasks() {
+    let (mut cluster, service) = running(1, 2);
+    let now = cluster.now;
+    cluster.silence(node(1));
+    cluster.agent(node(1)).crash(now);
+    cluster.boot_leader();
+    cluster.run_for(secs(1));
+    assert_eq!(cluster.node(node(1)).status.state, NodeState::Unknown);
+    cluster.resume(node(1));
+    cluster.run_for(secs(10));
+    assert_eq!(cluster.node(node(1)).status.state, NodeState::Ready);
+    assert_eq!(cluster.running(service), 2);
 }
 
 #[test]
