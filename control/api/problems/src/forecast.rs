@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_api::status::Severity::Advice;
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
 use mesh_core::features::data::Piece;
+use mesh_core::features::data::failover::{self, Source};
 use mesh_core::features::data::standby;
 use mesh_core::features::{data, gateway};
 use mesh_core::status;
@@ -159,6 +160,7 @@ fn only_copies(Facts { store, now, .. }: &Facts, node: &Node) -> Vec<Problem> {
             .filter(|it| store.cluster_volume(it).is_none())
             .cloned(),
     );
+    let recoveries = failover::recoveries(store, node.id);
     let describe = |piece: Piece| {
         let place = piece
             .item
@@ -184,14 +186,18 @@ fn only_copies(Facts { store, now, .. }: &Facts, node: &Node) -> Vec<Problem> {
             );
             return Some(effect(Kind::Standby, subject, cause));
         }
-        Some(match piece.saved_at.map(time_text) {
-            Some(at) => effect(
-                Kind::Volume,
-                subject,
-                format!("{what}has no other copy than its backup of {at}"),
+        let recovery = recoveries.iter().find(|it| it.piece.item == piece.item);
+        let cause = match (recovery.map(|it| it.source), piece.saved_at.map(time_text)) {
+            (Some(Source::Standby(copy)), _) => format!(
+                "{what}loses the writes since its stale copy on {}, which is {} old",
+                store.hostname(copy.node),
+                standbys::words(now.since(copy.at))
             ),
-            None => effect(Kind::NoBackup, subject, format!("{what}has no other copy")),
-        })
+            (_, Some(at)) => format!("{what}has no other copy than its backup of {at}"),
+            (_, None) => format!("{what}has no other copy"),
+        };
+        let kind = piece.saved_at.map_or(Kind::NoBackup, |_| Kind::Volume);
+        Some(effect(kind, subject, cause))
     };
     data::inventory(store).into_iter().filter_map(describe).collect()
 }

@@ -144,8 +144,8 @@ pub enum Refusal {
     /// A node that is about to leave or be removed has the only current copy of volumes that services mount.
     #[error(
         "node {node} has the only current copy of these volumes: {}; drain the node or run `meshctl volume move` \
-         first, and copy a directory yourself. With --force, their tasks wait until the node joins again, or you \
-         restore a backup or run `meshctl volume use`",
+         first, and copy a directory yourself. If the node is lost, run `meshctl node failover {node}`. With --force, \
+         their tasks wait until the node joins again, or you restore a backup or run `meshctl volume use`",
         volumes.join(", ")
     )]
     VolumesAtRisk { node: String, volumes: Vec<String> },

@@ -12,7 +12,7 @@ use mesh_model::time::Timestamp;
 use super::commands::{next_generation, put};
 use super::inventory::{Piece, inventory, pieces_at_risk};
 use super::remnants::{Remnant, remnants};
-use super::standby::{self, Group, Standby};
+use super::standby::{self, Standby};
 use crate::command::Refusal;
 use crate::store::{Object, Store, Transaction};
 
@@ -46,8 +46,16 @@ pub struct Recovery {
 pub fn recoveries(store: &Store, node: NodeId) -> Vec<Recovery> {
     let pieces = pieces_at_risk(store, node);
     let groups = standby::groups(store).into_iter().filter(|it| it.source == node);
+    let mut groups: Vec<_> = groups.map(|it| it.names).collect();
+    // A volume without rounds can still have a copy from a former standby or a move.
+    for name in pieces.iter().filter_map(|it| it.item.volume()) {
+        if !groups.iter().any(|it| it.contains(name)) {
+            groups.push([name.to_owned()].into());
+        }
+    }
     let standbys: BTreeMap<_, _> = groups
-        .flat_map(|group| newest_standbys(store, &group, &pieces))
+        .iter()
+        .flat_map(|group| newest_standbys(store, group, &pieces))
         .collect();
     let recovery = |piece: Piece| {
         let standby = piece.item.volume().and_then(|name| standbys.get(name));
@@ -62,9 +70,8 @@ pub fn recoveries(store: &Store, node: NodeId) -> Vec<Recovery> {
 
 /// Returns the standbys of `group`, unless all its volumes have newer backups. Mixing the two would give up the common
 /// moment.
-fn newest_standbys(store: &Store, group: &Group, pieces: &[Piece]) -> BTreeMap<String, Standby> {
+fn newest_standbys(store: &Store, group: &BTreeSet<String>, pieces: &[Piece]) -> BTreeMap<String, Standby> {
     let standbys = group
-        .names
         .iter()
         .filter_map(|name| Some((name.clone(), newest_copy(store, name)?)));
     let mut standbys: BTreeMap<_, _> = standbys.collect();

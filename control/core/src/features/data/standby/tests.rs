@@ -3,7 +3,7 @@
 
 use mesh_model::label::{SERVICE_STANDBY, STACK, ZONE};
 use mesh_model::object::NodeState;
-use mesh_model::spec::{Availability, Mount};
+use mesh_model::spec::{Availability, Mount, ServiceSpec};
 
 use super::*;
 use crate::command::{Refusal, use_volume};
@@ -159,6 +159,26 @@ fn failover_is_refused_while_node_responds() {
             .to_string()
             .contains("still responds")
     );
+}
+
+#[test]
+fn failover_continues_from_former_standby() {
+    let (mut cluster, home) = cluster(4, 1);
+    let former = round(&mut cluster, home).unwrap();
+    for name in VOLUMES {
+        let id = cluster.store.service_by_name(name).unwrap().id;
+        let turn_off = |spec: &mut ServiceSpec| {
+            spec.labels.insert(SERVICE_STANDBY.to_owned(), "off".to_owned());
+        };
+        cluster.update_service(id, turn_off).unwrap();
+    }
+    cluster.disk(former).standbys.clear();
+    cluster.silence(home);
+    cluster.run_for(SETTLE);
+    assert_eq!(groups(&cluster.store), []);
+    try_failover(&mut cluster, home).unwrap();
+    let nodes = VOLUMES.map(|name| cluster.store.volume_location(name).map(|it| it.node));
+    assert_eq!(nodes, [Some(former); 2]);
 }
 
 #[test]
