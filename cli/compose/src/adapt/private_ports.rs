@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_api::engine::network::HOST_BINDING_OPTION;
+use mesh_api::label::HOST_BINDING_OPTION;
 
 use crate::ComposeError;
 use crate::model::{DEFAULT_NETWORK, Network, Project, Service};

@@ -46,6 +46,9 @@ pub use self::service::*;
 pub use self::standby::StandbyInterval;
 pub use self::value::{Labels, Value, ValueError, excerpt};
 
+/// The option of a bridge network that gives the default address of published ports.
+pub const HOST_BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+
 /// Returns whether the variable `name` selects a project's Compose files or its stack. A client reads such a variable
 /// before it can know the stack's own variables.
 pub fn selects_compose_project(name: &str) -> bool {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::data::Backing;
 use mesh_model::id::NetworkId;
+use mesh_model::label::HOST_BINDING_OPTION;
 use mesh_model::name::Name;
 use mesh_model::object::Service;
 use mesh_model::version::ClusterVersion;
@@ -37,6 +38,10 @@ pub enum ChangedDefault {
         "Their stack's next deployment publishes their ports only on 127.0.0.1, because all their networks are internal"
     )]
     InternalPorts,
+    #[error(
+        "Their stack's next deployment publishes their ports only on 127.0.0.1, because a network has host_binding_ipv4"
+    )]
+    LoopbackPorts,
 }
 
 /// Returns each default that changes a service, with those services.
@@ -59,6 +64,15 @@ fn of_spec(store: &Store, service: &Service) -> impl Iterator<Item = ChangedDefa
     let spec = &service.spec;
     let is_open = |id: NetworkId| store.network(id).is_some_and(|it| !it.spec.internal);
     let has_open_network = spec.task.networks.iter().any(|it| is_open(it.network));
+    let mut networks = spec
+        .task
+        .networks
+        .iter()
+        .filter_map(|it| store.network(it.network));
+    let binds_loopback = networks.any(|it| {
+        let address = it.spec.other_options.get(HOST_BINDING_OPTION);
+        address.is_some_and(|it| it == "127.0.0.1")
+    });
     let has_local_data = spec.task.written_places().any(|(_, mount, place)| {
         !matches!(mount.source.backing(), Some(Backing::Plain | Backing::Elsewhere)) && may_hold_data(place)
     });
@@ -77,6 +91,10 @@ fn of_spec(store: &Store, service: &Service) -> impl Iterator<Item = ChangedDefa
         (
             ChangedDefault::InternalPorts,
             is_compose && is_internal && !spec.endpoint.ports.is_empty(),
+        ),
+        (
+            ChangedDefault::LoopbackPorts,
+            binds_loopback && spec.stack().is_some() && !spec.endpoint.ports.is_empty(),
         ),
     ];
     changes
@@ -122,6 +140,7 @@ impl<'s> Names<'s> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_model::port::{Port, Protocol, PublishMode, PublishedPort};
     use mesh_model::spec::{Mount, MountSource, NetworkAttachment, Propagation};
 
     use super::*;
@@ -131,11 +150,21 @@ mod tests {
         let mut init = init_request();
         init.node.description.versions.max = version;
         let mut cluster = VirtualCluster::with(init, 1, 1);
-        let network = cluster.create_network(network_spec("shared")).unwrap();
+        let mut shared = network_spec("shared");
+        shared
+            .other_options
+            .insert(HOST_BINDING_OPTION.to_owned(), "127.0.0.1".to_owned());
+        let network = cluster.create_network(shared).unwrap();
         for (stack, name) in [("a", "web"), ("a", "db"), ("b", "db"), ("c", "app")] {
             let mut spec = service_spec(&format!("{stack}_{name}"), 0);
             spec.labels
                 .insert("com.docker.stack.namespace".to_owned(), stack.to_owned());
+            spec.endpoint.ports.extend((name == "app").then(|| PublishedPort {
+                published: Port::new(8080),
+                target: Port::new(80).unwrap(),
+                protocol: Protocol::Tcp,
+                mode: PublishMode::Host,
+            }));
             let aliases = vec![name.to_owned()];
             spec.task.networks.push(NetworkAttachment { network, aliases });
             cluster.create_service(spec).unwrap();
@@ -171,7 +200,9 @@ mod tests {
                 ChangedDefault::OwnStackFirst("db".to_owned()),
                 "a_db a_web b_db".to_owned(),
             ),
+            (ChangedDefault::OwnNetworkFirst, "c_app".to_owned()),
             (ChangedDefault::PinnedData, "bound".to_owned()),
+            (ChangedDefault::LoopbackPorts, "c_app".to_owned()),
         ];
         assert_eq!(listed(4), expected);
         assert_eq!(listed(5), []);

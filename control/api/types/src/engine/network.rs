@@ -8,9 +8,6 @@ use serde_json::Value;
 use super::Map;
 use crate::blank;
 
-/// The option of a bridge network that gives the default address of published ports.
-pub const HOST_BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
-
 /// Returns what to do instead, if an option of a bridge network restricts access in a way that an overlay would not.
 pub fn restriction_advice(option: &str, value: &str, is_internal: bool) -> Option<&'static str> {
     let is_off = ["false", "0", "f"]
