@@ -14,6 +14,7 @@ use mesh_map::summary::{
     NOT_MEASURED, STATUS_CODES_NOTE, Summary, has_only_status_codes, or_unmeasured, request_cells,
 };
 use mesh_map::{Daemon, Fetched, export, learn, terminal};
+use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::commands::stack::name::{stack_name, with_stack};
@@ -188,15 +189,19 @@ fn daemon(client: &Client) -> Daemon {
     })
 }
 
-/// Fetches the service map, and returns the requested API path and the map. If `args.scope` is the name of both a stack
-/// and a service, selects the stack.
-async fn fetch(args: &MapArgs, client: &Client) -> Result<(String, ServiceMap), CliError> {
+/// Fetches `path` for `args.scope`, and returns the requested API path and the response. If the scope is the name of both
+/// a stack and a service, selects the stack.
+async fn fetch<T: DeserializeOwned>(
+    path: String,
+    args: &MapArgs,
+    client: &Client,
+) -> Result<(String, T), CliError> {
     let get = async |path: String| client.http().get(&path).await.map(|map| (path, map));
     let Some(name) = &args.scope else {
-        return get(args.since.path()).await;
+        return get(path).await;
     };
     for kind in ["stack", "service"] {
-        match get(format!("{}&{kind}={}", args.since.path(), percent_encode(name))).await {
+        match get(format!("{path}&{kind}={}", percent_encode(name))).await {
             Err(error) if error.is_not_found() => {}
             result => return result,
         }
@@ -227,11 +232,12 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
             "--paths is not a graph; use table, json or a Go template".to_owned(),
         ));
     }
-    let (path, map) = fetch(args, client).await?;
     if args.paths {
-        let list = client.http().get(&path.replacen('?', "/paths?", 1)).await?;
+        let path = args.since.path().replacen('?', "/paths?", 1);
+        let (_, list) = fetch(path, args, client).await?;
         return list_paths(&list, args.format.clone(), output);
     }
+    let (path, map) = fetch::<ServiceMap>(args.since.path(), args, client).await?;
     if args.watch {
         let title = format!(
             "Traffic of {} {}",
