@@ -11,6 +11,7 @@ use mesh_api::backup::{BackupContent, BackupRun, BackupSetup, BackupStatus};
 use serde_json::Value;
 
 use self::access::RepositoryFlags;
+use super::swarm::upgrade::require_finalized;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -218,6 +219,12 @@ async fn set_up(args: SetupArgs, client: &Client, output: &mut Output) -> Result
     let repository = has_repository
         .then(|| args.access.read(args.repository, true, output))
         .transpose()?;
+    if repository
+        .iter()
+        .any(|it| !it.files.is_empty() || !it.options.is_empty())
+    {
+        require_finalized("a repository with files or options", client).await?;
+    }
     let request = BackupSetup {
         repository,
         schedule: args.schedule,

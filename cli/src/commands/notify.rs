@@ -5,6 +5,7 @@ use clap::{Subcommand, ValueEnum};
 use mesh_api::status::{Receiver, ReceiverRequest, WEBHOOK_TYPES};
 use serde_json::Value;
 
+use super::swarm::upgrade::require_finalized;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -121,6 +122,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             events,
             url: None,
         } => {
+            if events || webhook_type.is_some() {
+                require_finalized("--events or --type", client).await?;
+            }
             let request = ReceiverRequest {
                 url: read_secret("URL: ", output)?,
                 webhook_type: webhook_type.unwrap_or_default(),
@@ -180,12 +184,7 @@ async fn set(
         .into_iter()
         .find(|it| it.kind == kind.name())
         .unwrap_or_default();
-    if request.events && !stored.events {
-        return Err(CliError::Failed(
-            "the webhook is stored, but will receive only problems; --events needs meshd 0.5.0".to_owned(),
-        ));
-    }
-    let subjects = if request.events {
+    let subjects = if stored.events {
         "problems, releases, rollbacks and reboots"
     } else {
         "problems"

@@ -14,7 +14,7 @@ mod settings;
 mod unlock;
 pub mod unlock_key;
 mod update;
-mod upgrade;
+pub mod upgrade;
 
 use clap::Subcommand;
 

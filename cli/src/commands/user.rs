@@ -11,6 +11,7 @@ use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::Value;
 
 use super::for_each::for_each;
+use super::swarm::upgrade::require_finalized;
 use crate::client::{Client, percent_encode};
 use crate::context::write_private;
 use crate::endpoint::tls_files_in;
@@ -136,6 +137,9 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
 }
 
 async fn add(args: &AddArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    if args.stack.len() > 1 {
+        require_finalized("a deployer of several stacks", client).await?;
+    }
     let dir = args.output.as_deref().unwrap_or(Path::new(&args.name));
     // Create the directory before adding the user. Otherwise, a bad path would leave behind a user whose private key
     // was never saved.

@@ -438,6 +438,21 @@ fn upgrade_from_last_release_disturbs_no_traffic() {
     );
 }
 
+/// Checks that the new meshctl does not let the last release accept a request without one of its options.
+fn assert_new_options_are_refused(lab: &Lab) {
+    let desk = Desk::new(lab);
+    for command in [
+        "echo http://127.0.0.1:1 | meshctl notify set webhook --events",
+        "echo http://127.0.0.1:1 | meshctl notify set webhook --type slack",
+        "meshctl user add --role deployer --stack plain --stack versioned ci",
+        "RESTIC_PASSWORD=x meshctl backup setup -o s3.bucket-lookup=dns s3:http://127.0.0.1:1/bucket",
+        "meshctl stack rm plain",
+    ] {
+        let refused = desk.on(1, command);
+        assert!(refused.stderr.contains("nothing was changed"), "{refused:?}");
+    }
+}
+
 /// Deploys stacks with the binaries in `old`, runs `upgrade`, and checks that they keep their dialects, scopes and nodes.
 fn keep_across_upgrade(lab: &Lab, old: &Path, upgrade: impl FnOnce()) {
     let _disks = add_disks(lab);
@@ -501,6 +516,7 @@ fn upgrade_from_last_release_keeps_dialects_scopes_and_nodes() {
         requests: AtomicUsize::new(0),
     };
     keep_across_upgrade(&cluster.lab, &old, || {
+        assert_new_options_are_refused(&cluster.lab);
         cluster.installed.replace(&new);
         for node in ["n1", "n2"] {
             cluster.lab.fault(&["term", node]);

@@ -38,6 +38,18 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 const COLUMNS: &[&str] = &["Hostname", "EngineVersion", "Supported", "ClusterVersion"];
 
+/// Fails unless the cluster has version 5, which `feature` needs. A leader of 0.4.0 would accept the request without it.
+pub async fn require_finalized(feature: &str, client: &Client) -> Result<(), CliError> {
+    let status: UpgradeStatus = client.http().get(ENDPOINT).await?;
+    if status.cluster_version >= 5 {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!(
+        "{feature} needs cluster version 5, so nothing was changed; upgrade all nodes, and run `meshctl swarm upgrade \
+         finalize`"
+    )))
+}
+
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let UpgradeStatus {
