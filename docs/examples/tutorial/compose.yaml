@@ -20,7 +20,7 @@ services:
       test: pg_isready -h localhost
     deploy:
       placement:
-        constraints: [node.hostname == n3]
+        constraints: [node.labels.db == yes]
 
 volumes:
   data:

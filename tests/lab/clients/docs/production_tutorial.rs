@@ -15,7 +15,7 @@ const PAGE: &str = include_str!("../../../../docs/getting-started/tutorial.md");
 const COMPOSE_FILE: &str = include_str!("../../../../docs/examples/tutorial/compose.yaml");
 
 /// The parts of the page's output that differ between runs, each with the pattern that replaces it.
-const VARIABLE: [(&str, &str); 11] = [
+const VARIABLE: [(&str, &str); 13] = [
     (" ...", " <*>"),
     ("7rav5ew31z34nkgiee4pkyrzk", "<id>"),
     ("2027-01-04T14:30:46Z   n1", "<*>Z <node>"),
@@ -27,10 +27,13 @@ const VARIABLE: [(&str, &str); 11] = [
     ("20270104T143246Z", "<number>T<number>Z"),
     ("345.2MiB", "<*>"),
     ("about a minute ago", "<ago>"),
+    ("48 seconds ago", "<ago>"),
+    ("4 seconds ago", "<ago>"),
 ];
 
 /// Parts of the commands that are repeated until their output matches, because the reader waits before running them.
-const RETRIED: [&str; 5] = [
+const RETRIED: [&str; 6] = [
+    "meshctl volume ls",
     "meshctl flow ls",
     "meshctl notify set",
     "meshctl status",
@@ -47,7 +50,9 @@ fn steps(page: &str) -> Vec<(String, Vec<String>)> {
     let page = page.replace("\\\n", "");
     let blocks = page
         .split("```")
-        .filter_map(|block| block.strip_prefix("console\n"));
+        .filter_map(|block| block.strip_prefix("console\n"))
+        // `tests/lab/cluster/node_add.rs` and `tests/vm/fresh.sh` test the commands for real machines.
+        .filter(|block| !block.starts_with("laptop$ "));
     for line in blocks.flat_map(str::lines).filter(|line| !line.is_empty()) {
         if let Some(command) = line.strip_prefix("$ ") {
             steps.push((command.to_owned(), Vec::new()));
