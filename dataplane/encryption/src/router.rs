@@ -45,6 +45,7 @@ enum Account {
 /// The bits that all receiver indexes of one process share. Their random value is called the tag. The next 12 bits
 /// identify a key pair, and boringtun uses the last 8 bits.
 pub const TAG_MASK: u32 = 0xfff0_0000;
+/// Maximum number of key pairs, which is enough for about 680 peers. Further peers appear as unreachable.
 const MAX_PAIRS: u32 = (!TAG_MASK >> 8) + 1;
 
 /// One of this node's private keys, with its handshake rate limiter.

@@ -35,6 +35,8 @@ impl Recount {
     }
 
     /// Replaces the counts in the map. Fails if the map cannot be written.
+    ///
+    /// This overwrites the changes that the eBPF programs have made during the count, until the next recount.
     pub fn write(mut self) -> Result<(), BpfMapError> {
         self.counts
             .into_iter()

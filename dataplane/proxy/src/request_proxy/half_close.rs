@@ -1,4 +1,5 @@
 //! Tells a caller that has finished sending, such as `nc`, from a caller that has cancelled its request. Both send a FIN.
+//! A first request that is cancelled at once looks like the former, so its task learns of that late.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

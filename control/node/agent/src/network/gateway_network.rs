@@ -17,6 +17,7 @@ use crate::helpers::encryption::desired::is_protected_here;
 use crate::network::facts::LocalFacts;
 
 /// Name of the interface in a task's namespace. It is not `ethN`, so that no other interface changes its name.
+/// A task keeps it after its last route is removed, and it then admits nothing.
 const INTERFACE: &str = "gateway0";
 
 /// Returns the endpoints of all gateways and of the local tasks. `others` holds the numbers of the other nodes.
