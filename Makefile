@@ -190,12 +190,15 @@ fuzz: root ## fuzz each parser of untrusted input for DURATION seconds (600); TA
 	@.ci/setup fuzz
 	@SUDO='$(SUDO)' tests/fuzz/run $(or $(DURATION),600) $(TARGETS)
 
+# BENCH_PROFILE=dev spares the benchmarks' program a release build of the libraries, which only some parts measure.
 .PHONY: bench
+bench: BENCH_PROFILE ?= bench
 bench: root build ## benchmark the release build against other systems; PARTS='name …' selects benchmarks
 	@.ci/setup tests
 	@.ci/setup bench || echo 'bench: systems that could not be installed are skipped'
 	@echo '==> measuring (keep the machine idle)'
-	@PATH="$$PATH:$(TOOLS)/traefik/bin" MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench --locked -p mesh-tests --bench bench -- $(PARTS)
+	@PATH="$$PATH:$(TOOLS)/traefik/bin" MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench $(WORKSPACE) \
+	    --profile $(BENCH_PROFILE) --config profile.dev.package.mesh-tests.opt-level=2 --bench bench -- $(PARTS)
 
 .PHONY: lint
 lint: lint-format lint-dependencies clippy ## check formatting and dependencies, and run `clippy`

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Aim, Desk, SCALES, Shape, compare};
 use crate::BenchError;
 use crate::changes::listener_pid;
-use crate::lab::wait;
+use crate::lab::{memory, wait};
 use crate::table::Row;
 use crate::table::Target::AtMost;
 
@@ -91,6 +91,12 @@ pub fn idle(rows: &mut Vec<Row>) -> Result<(), BenchError> {
         &format!("{:.0}", rate(0, 1)),
         rate(1, 1),
         "/s",
+    ));
+    rows.push(Row::without_target(
+        "resident memory, without helpers",
+        &format!("{:.0}", memory(daemons[0])?),
+        memory(daemons[1])?,
+        "MiB",
     ));
     Ok(())
 }
