@@ -12,6 +12,7 @@ pub mod dns_client;
 pub mod dns_server;
 pub mod docs;
 pub mod encryption;
+pub mod failover;
 pub mod gateway;
 pub mod harness;
 pub mod hold;

@@ -1,7 +1,8 @@
-//! Runs the example stack for `SOAK_MINUTES` (60) with encryption, the gateway, the request proxy, backups and IPv6.
+//! Runs the example stack for `SOAK_MINUTES` (60) with encryption, the gateway, the request proxy, backups, a standby
+//! and IPv6.
 //!
 //! Each round has a planned change, which must fail no order, and a fault, from which the stack must recover. A restart
-//! would hide leaks, so no fault ends a process of mesh on n1, and only n3 loses power.
+//! would hide leaks, so no fault ends a process of mesh on n1, and only n3 loses power. The disk of n2 hangs or fills.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 
 use crate::support::desk::Desk;
+use crate::support::disks::{Disks, Fault};
+use crate::support::failover;
 use crate::support::harness::{Lab, use_native_runtime};
 use crate::support::nodes::{leader, managers_ready};
 use crate::support::orders::Orders;
@@ -23,6 +26,10 @@ use crate::support::tasks::{kill_task, task_ids};
 const ROUND: Duration = Duration::from_mins(1);
 /// Time until a fault is repaired.
 const OUTAGE: Duration = Duration::from_secs(10);
+/// Time until a disk is repaired. It exceeds the time after which its node counts as unable to run tasks.
+const DISK_OUTAGE: Duration = Duration::from_secs(40);
+/// Size of the disk of n2 in bytes, which holds the images.
+const DISK_SIZE: u64 = 4 << 30;
 /// Time within which the flows of closed connections must expire.
 const EXPIRY: Duration = Duration::from_mins(4);
 /// Time for which the managers are cut off. It exceeds the delay after which the tasks of a silent node are replaced.
@@ -57,16 +64,19 @@ const CHANGES: [Change; 9] = [
     ),
     Change::Drain("n3"),
 ];
-const FAULTS: [&str; 13] = [
+const FAULTS: [&str; 16] = [
     "task shop_orders shop_app shop_web",
     "SIGKILL request-proxy",
     "crash n3",
+    "hang-disk",
     "kill n2",
+    "failover",
     "isolate LEADER",
     "SIGSTOP request-proxy gateway",
     "task shop_db",
     "freeze n2",
     "SIGKILL gateway encryption dns",
+    "fill-disk",
     "loss n3 10",
     "stop LEADER",
     "partition n2 n3",
@@ -118,6 +128,7 @@ fn tolerated(name: &str, before: u64) -> u64 {
 struct Soak<'a> {
     orders: &'a Orders,
     lab: &'a Lab,
+    disks: Disks<'a>,
     problems: Vec<String>,
 }
 
@@ -211,6 +222,9 @@ impl Soak<'_> {
             fault.replace("LEADER", &format!("n{}", leader(self.lab))),
         );
         match &fault.split(' ').collect::<Vec<_>>()[..] {
+            ["failover"] => failover::run(self.orders),
+            ["hang-disk"] => self.impair_disk(Fault::Frozen),
+            ["fill-disk"] => self.impair_disk(Fault::Full),
             ["task", services @ ..] => services.iter().for_each(|service| kill_task(lab, service)),
             [signal @ ("SIGKILL" | "SIGSTOP"), helpers @ ..] => {
                 for helper in helpers {
@@ -235,6 +249,13 @@ impl Soak<'_> {
                 }
             }
         }
+    }
+
+    /// Leaves n2 half alive: it keeps its session and its tasks, but cannot write.
+    fn impair_disk(&self, fault: Fault) {
+        self.disks.inject(2, fault);
+        thread::sleep(DISK_OUTAGE);
+        self.disks.repair(2, fault);
     }
 
     fn recover(&self) {
@@ -305,9 +326,13 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
         &["--nodes=3", "--managers=3", "--encryption=on"],
     ));
     let (lab, mut before) = (&orders.shop.lab, Census::new());
+    // The data directory can be copied only while the node has no tasks.
+    lab.must("node update --availability drain n2");
+    orders.wait_tasks();
     let mut soak = Soak {
         orders,
         lab,
+        disks: Disks::mount_on_worker(lab, 2, DISK_SIZE),
         problems: Vec::new(),
     };
     let desk = Desk::with_directory(lab);
@@ -322,6 +347,7 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
     soak.step("first census", |_| before = census(lab, &[1, 2, 3]));
     soak.step("activate n2 and n3", |it| {
         it.set_availability(&["n2", "n3"], "active");
+        failover::keep_standby(lab);
     });
     orders.during(|| {
         let (begun, mut due) = (Instant::now(), Duration::ZERO);
@@ -334,6 +360,7 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
     });
     // A scheduled backup would count as a leak, and would save the empty table during the restore.
     orders.shop.run("meshctl backup setup --schedule '0 0 29 2 *'");
+    lab.must("swarm update --standby off");
     soak.step("drain n2 and n3 again", gather);
     soak.step("orders", |it| {
         orders.assert_stored_once(&orders.confirmed());

@@ -25,6 +25,7 @@ const SLOW_COMMITS: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpg
 /// Makes PostgreSQL free the connections of crashed nodes.
 const KEEPALIVES: &str =
     "ALTER ROLE postgres SET tcp_keepalives_idle = 20; ALTER ROLE postgres SET tcp_keepalives_interval = 5";
+const STORED_ORDERS: &str = "SELECT item FROM orders WHERE item LIKE 'load-%'";
 
 /// The published port of `web`, which listens on IPv6. Connections to nginx's port are translated to IPv4.
 const WEB_PORT: u16 = 8081;
@@ -158,12 +159,18 @@ impl Orders {
         self.confirmed.lock().unwrap().clone()
     }
 
+    /// Stops expecting those of the `exposed` orders that the database lacks, and returns their number.
+    pub fn give_up_lost(&self, exposed: &BTreeSet<String>) -> usize {
+        let rows = self.shop.sql(STORED_ORDERS);
+        let lost = exposed - &rows.lines().map(str::to_owned).collect();
+        self.confirmed.lock().unwrap().retain(|it| !lost.contains(it));
+        lost.len()
+    }
+
     /// Asserts that each of the `confirmed` orders is stored, and no order twice. Returns the number of other rows.
     pub fn assert_stored_once(&self, confirmed: &BTreeSet<String>) -> usize {
-        let (rows, mut stored) = (
-            self.shop.sql("SELECT item FROM orders WHERE item LIKE 'load-%'"),
-            BTreeSet::new(),
-        );
+        let rows = self.shop.sql(STORED_ORDERS);
+        let mut stored = BTreeSet::new();
         let repeated: Vec<_> = rows.lines().filter(|item| !stored.insert(*item)).collect();
         let lost: Vec<_> = confirmed
             .iter()
