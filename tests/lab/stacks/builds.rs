@@ -158,6 +158,26 @@ fn docker_builds_releases() {
     check_releases(&lab, &format!("{engine} meshctl stack deploy --build"));
 }
 
+/// With the containerd image store, buildx 0.29 writes a digest to `--iidfile` that the engine does not know.
+#[test]
+#[ignore = "repeats a test with another builder"]
+fn docker_builds_releases_although_it_reports_unknown_id() {
+    const WRAPPER: &str = r#"#!/bin/sh
+PATH=${PATH#*:}; docker "$@" || exit
+while [ $# -gt 1 ]; do [ "$1" != --iidfile ] || printf sha256:%064d 0 >"$2"; shift; done"#;
+    let lab = Lab::native_with_managers("iidfile", 2, 1);
+    lab.start_default_engine(1);
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("docker"), WRAPPER).unwrap();
+    lab.shell(&dir, "chmod +x docker").ok();
+    let deploy = format!(
+        "PATH={}:$PATH DOCKER_HOST=unix://{} meshctl stack deploy --build",
+        dir.path().display(),
+        lab.engine_socket().display()
+    );
+    check_releases(&lab, &deploy);
+}
+
 #[test]
 #[ignore = "repeats a test with another builder"]
 fn preview_on_engine_of_node_keeps_its_tags() {

@@ -131,7 +131,21 @@ impl Builder {
                 .envs(&build.environment),
         )
         .await?;
-        Ok(fs::read_to_string(id_file)?.trim().to_owned())
+        let reported = fs::read_to_string(id_file)?.trim().to_owned();
+        match self.tool {
+            Tool::Docker => self.engine_id(reported, &build.image).await,
+            Tool::Buildah => Ok(reported),
+        }
+    }
+
+    /// Returns the engine's ID of the image `name`, for which the build has `reported` an ID. With the containerd image
+    /// store, buildx can report a digest that the engine does not know (<https://github.com/docker/buildx/pull/3952>).
+    async fn engine_id(&self, reported: String, name: &str) -> Result<String, BuildError> {
+        let mut command = self.command("inspect");
+        command.args(["--type=image", "--format={{.Id}}", "--", &reported, name]);
+        // The command fails if one image is missing, but still prints the other. Another build can move the name.
+        let found = String::from_utf8_lossy(&command.output().await?.stdout).into_owned();
+        Ok(found.split_whitespace().next().map_or(reported, str::to_owned))
     }
 
     /// Exports the images with these IDs of the tool. Docker writes the layers that they share only once.
