@@ -275,3 +275,17 @@ async fn encryption_update_waits_and_names_down_nodes() {
     let output = daemon.meshctl(&["swarm", "update", "--encryption", "off"]).await;
     assert!(output.contains("encryption was not turned off"), "{output}");
 }
+
+#[tokio::test]
+async fn options_of_version_5_change_nothing_before_finalizing() {
+    let daemon = FakeDaemon::new(&[("GET /mesh/v1/upgrade", 200, r#"{"ClusterVersion":4}"#)]);
+    for command in [
+        "notify set webhook --events",
+        "notify set webhook --type slack",
+        "user add --role deployer --stack a --stack b ci",
+    ] {
+        let output = daemon.meshctl(&command.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.contains("needs cluster version 5"), "{output}");
+    }
+    assert_eq!(daemon.changes(), [""; 0]);
+}
