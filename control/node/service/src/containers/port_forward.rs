@@ -71,6 +71,8 @@ async fn connect(task: &ExistingTask, port: u16) -> io::Result<TcpStream> {
         };
         let socket = netns::run_in(&task.prepared.netns, open).await?;
         socket.set_nodelay(true)?;
+        // Request a reset before the task can accept the connection. The call may be cancelled, or meshd may exit.
+        socket.set_zero_linger()?;
         socket.connect(SocketAddr::new(address, port)).await
     };
     let mut others = vec![Ipv6Addr::LOCALHOST.into()];
@@ -96,8 +98,6 @@ async fn relay(
     input: impl Stream<Item = Result<Vec<u8>, Status>>,
     to: mpsc::Sender<Piece>,
 ) {
-    // Request the reset now, so that the kernel also sends it if meshd exits.
-    let _closed = socket.set_zero_linger();
     let (mut from_task, mut to_task) = socket.split();
     let upload = async {
         let mut input = pin!(input);
