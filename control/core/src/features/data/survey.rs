@@ -219,13 +219,7 @@ fn site_of(store: &Store, task: &Task, place: &str, survey: &Survey, is_settled:
         })
     };
     let users = &other_users(store, task, place) & &(&responding | &unknown);
-    let former_pins = store
-        .cluster()
-        .into_iter()
-        .flat_map(|it| &it.former_pins)
-        .filter(|(_, pin)| pin.has(place));
-    let (own, others): (Vec<_>, Vec<_>) = former_pins.partition(|(slot, _)| *slot == task.slot);
-    let former = own.last().map(|(_, pin)| pin);
+    let former = former_pin(store, task, place);
     let expected = if users.is_empty() {
         former.iter().map(|pin| pin.node).collect()
     } else {
@@ -244,10 +238,13 @@ fn site_of(store: &Store, task: &Task, place: &str, survey: &Survey, is_settled:
     if !unpinned.is_empty() {
         return only(&unpinned | &holders);
     }
-    // The directory of another replica is no substitute for a lost one.
+    // Another machine's directory may be an older copy or that of another replica, so it cannot replace a lost one.
     let lost = former.filter(|pin| store.member(pin.node).is_none());
-    let is_of_others = |node: &NodeId| lost.is_some() && others.iter().any(|(_, pin)| pin.node == *node);
-    if !holders.iter().all(is_of_others) {
+    let successor = lost.and_then(|pin| successor_of(store, pin));
+    if let Some(node) = successor.filter(|node| holders.contains(node)) {
+        return only([node].into());
+    }
+    if lost.is_none() && !holders.is_empty() {
         let is_spare = holders.is_subset(&sibling_nodes(store, task));
         return if is_spare {
             Site::Preferably(holders)
@@ -268,6 +265,14 @@ fn site_of(store: &Store, task: &Task, place: &str, survey: &Survey, is_settled:
         }),
         _ => Site::Preferably(survey.nodes_with(place, &[Finding::Empty])),
     }
+}
+
+/// Returns the pin that the task's replica had for `place` in a service that has since been removed.
+fn former_pin<'s>(store: &'s Store, task: &Task, place: &str) -> Option<&'s DirectoryPin> {
+    let pins = &store.cluster()?.former_pins;
+    pins.iter()
+        .rfind(|(slot, pin)| *slot == task.slot && pin.has(place))
+        .map(|(_, pin)| pin)
 }
 
 /// Returns the nodes of the other replicas of the task's service.
@@ -343,9 +348,10 @@ pub(crate) fn describe_site(store: &Store, task: &Task, site: &Site) -> String {
             let is_saved = store
                 .backups()
                 .is_some_and(|it| it.saved.contains_key(&item.name()));
-            let restore = is_saved.then(|| format!(" or run `{}`", restore_command(&item.name(), false)));
+            let restore = is_saved.then(|| format!("run `{}`, or ", restore_command(&item.name(), false)));
             format!(
-                "waiting for the {item}, a removed node; copy it to a node{}. To start without it, {release}",
+                "waiting for the {item}, a removed node; {}to use another NODE's directory as it is, update the service \
+                 with `--constraint-add node.hostname==NODE --label-add {PIN_DIRECTORIES}=off`",
                 restore.unwrap_or_default()
             )
         }
@@ -373,7 +379,10 @@ pub fn describe_directory_wait(store: &Store, task: &Task) -> String {
 /// Returns a note if `task` was placed on one of several nodes that had contents in a directory, and no other replica
 /// uses the others.
 pub fn directory_choice(store: &Store, task: &Task) -> Option<String> {
-    let node = task.node.filter(|_| task.is_on_node() && task.should_run())?;
+    if !task.is_on_node() || !task.should_run() || store.down_node(task).is_some() {
+        return None;
+    }
+    let node = task.node?;
     task.survey.as_ref()?.places.iter().find_map(|(place, findings)| {
         let mut unused = &findings.keys().copied().collect::<BTreeSet<_>>() - &sibling_nodes(store, task);
         unused.retain(|other| *other != node && store.member(*other).is_some());

@@ -165,6 +165,25 @@ fn other_contents_do_not_stand_in_for_a_lost_directory() {
 }
 
 #[test]
+fn new_service_refuses_older_copy_of_lost_directory() {
+    let mut cluster = cluster();
+    (2..=3).for_each(|number| fill(&mut cluster, number, "/srv"));
+    let first = start(&mut cluster, on(node(3), db(&["/srv"])));
+    cluster.remove_service(first.service).unwrap();
+    cluster.silence(node(3));
+    cluster.run_for(secs(60));
+    cluster.remove_node(node(3), true).unwrap();
+    let task = start(&mut cluster, db(&["/srv"]));
+    assert!(
+        task.node.is_none() && task.status.err.contains("/srv of n3, a removed node"),
+        "{task:#?}"
+    );
+
+    cluster.describe(node(2), |description| "n3".clone_into(&mut description.hostname));
+    assert_runs_on(&mut cluster, task.service, 2);
+}
+
+#[test]
 fn replica_continues_when_its_machine_joins_again() {
     let mut cluster = cluster();
     fill(&mut cluster, 3, "/srv");
@@ -239,6 +258,16 @@ fn volume_with_files_cannot_become_a_directory() {
             .to_string()
             .contains("already exists without driver options")
     );
+}
+
+#[test]
+fn choice_of_directory_is_not_named_while_its_node_is_down() {
+    let mut cluster = cluster();
+    (2..=3).for_each(|number| fill(&mut cluster, number, "/srv"));
+    let task = start(&mut cluster, db(&["/srv"]));
+    cluster.silence(task.node.unwrap());
+    cluster.run_for(secs(60));
+    assert_eq!(directory_choice(&cluster.store, &task), None);
 }
 
 #[test]
