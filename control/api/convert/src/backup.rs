@@ -7,7 +7,7 @@ use mesh_api::backup::{
     BackupContent, BackupRun, BackupSnapshot, BackupStatus, HOST_PREFIX, PendingRestore, RepositoryAccess,
     password_in,
 };
-use mesh_core::features::backups::Snapshot;
+use mesh_core::features::backups::{Snapshot, snapshot_days};
 use mesh_core::features::data::{Piece, Saving};
 use mesh_core::store::Store;
 use mesh_model::object::{self, BackupSettings, Backups, PendingItem, Repository};
@@ -138,11 +138,10 @@ fn check_file(name: &str, contents: &str) -> Result<(), &'static str> {
 
 /// Returns the command with which another machine deletes the cluster's old backups from append-only storage.
 ///
-/// All snapshots of a backup have the same time and host, so this policy deletes a backup completely or not at all.
-/// Unlike `--keep-daily`, it also gives an intruder's snapshots no way to displace recent backups.
+/// Unlike `--keep-daily`, this policy gives an intruder's snapshots no way to displace recent backups.
 pub fn prune_command(store: &Store, settings: &BackupSettings) -> String {
     let cluster = store.cluster().map_or_default(|it| it.id.to_string());
-    let days = settings.days_kept();
+    let days = snapshot_days(settings);
     format!("restic forget --host {HOST_PREFIX}{cluster} --group-by host --keep-within {days}d --prune")
 }
 
@@ -248,6 +247,18 @@ pub fn snapshot(it: Snapshot, now: Timestamp) -> BackupSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pruning_keeps_snapshots_that_backups_reuse() {
+        let store = Store::default();
+        let settings = BackupSettings {
+            keep_daily: 3,
+            keep_weekly: 0,
+            keep_monthly: 0,
+            ..BackupSettings::default()
+        };
+        assert!(prune_command(&store, &settings).contains("--keep-within 10d"));
+    }
 
     fn access(location: &str, variable: &str) -> RepositoryAccess {
         let variables = [(variable.to_owned(), "hunter2".to_owned())].into();

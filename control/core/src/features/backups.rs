@@ -292,6 +292,12 @@ pub fn is_recent(snapshot: &Snapshot, now: Timestamp) -> bool {
     now.since(snapshot.at) < CHECK_INTERVAL
 }
 
+/// Returns the number of days for which snapshots must stay, so that every backup within the retention is complete. A
+/// backup can [reuse](is_recent) a snapshot that is older than itself.
+pub fn snapshot_days(settings: &BackupSettings) -> u64 {
+    u64::from(settings.days_kept()) + CHECK_INTERVAL.as_secs().div_ceil(24 * 60 * 60)
+}
+
 /// Returns the scheduled time of the first run after the last success, if that time has long passed.
 pub fn overdue_since(backups: &Backups, now: Timestamp) -> Option<Timestamp> {
     let ended = backups
