@@ -54,27 +54,37 @@ pub fn create_service(
         last_execution: now,
     });
     let mut service = Service {
-        id,
-        meta: Meta::default(),
-        spec,
-        previous_spec: None,
-        spec_version: 1,
         endpoint,
-        update: None,
         job,
-        rebalance: None,
-        directory_pins: BTreeMap::new(),
         release: Release {
             awaits_since,
             ..Release::default()
         },
-        schedule: None,
-        kept_volumes: None,
+        ..new_service(id, spec)
     };
     adopt_schedule(&mut service, store, None, now);
     let mut writes = scope::declare(store, &service)?;
     writes.insert(0, Write::create(service.into()));
     Ok((id, Transaction { at: now, writes }))
+}
+
+/// Returns a service with `spec` that has no history, and for which nothing is allocated.
+pub(super) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
+    Service {
+        id,
+        meta: Meta::default(),
+        spec,
+        previous_spec: None,
+        spec_version: 1,
+        endpoint: ServiceEndpoint::default(),
+        update: None,
+        job: None,
+        rebalance: None,
+        directory_pins: BTreeMap::new(),
+        release: Release::default(),
+        schedule: None,
+        kept_volumes: None,
+    }
 }
 
 /// Builds the transaction that replaces a service's spec.

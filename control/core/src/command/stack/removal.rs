@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_model::content::Content;
-use mesh_model::id::{ConfigKind, SecretKind};
+use mesh_model::id::{ConfigKind, SecretKind, ServiceId};
 use mesh_model::label::STACK;
 use mesh_model::object::{
     KeptVolumes, Member, Network, ObjectKind, Removal, Revision, Service, Task, Volume,
 };
-use mesh_model::spec::{Mount, MountSource};
+use mesh_model::spec::{Mount, MountSource, ServiceSpec};
 
 use super::history::forget_history;
 use super::{Deployment, Plan, has_whole_stacks, variables};
 use crate::command::content::remove_content;
 use crate::command::network::{create_network, remove_network};
 use crate::command::refusal::Refusal;
-use crate::command::service::remove_service;
+use crate::command::service::{new_service, remove_service};
 use crate::features::routes::maintenance;
 use crate::store::{ContentKind, Object, Store, TRANSACTION_MAX, Transaction, Write};
 
@@ -38,27 +38,12 @@ pub enum History {
 /// kept revisions count too.
 pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     let is_own = |mount: &Mount| matches!(&mount.source, MountSource::Volume { labels, .. } if labels.get(STACK).is_some_and(|it| it == stack));
-    let mut names = BTreeSet::new();
-    for service in store.stack_services(stack) {
-        let scale = service
-            .spec
-            .started()
-            .mode
-            .scale_mut()
-            .map_or(1, |it| (*it).max(1));
-        for task in (1..=scale).map(|slot| Task::sample(service, slot)) {
-            let mounts = task.volume_mounts().filter(|(_, mount)| is_own(mount));
-            names.extend(mounts.map(|(name, _)| name.clone()));
-        }
-    }
-    let recorded = store
-        .revisions(stack)
-        .flat_map(|it| &it.members)
-        .map(|it| &it.spec);
-    let mounts = recorded
-        .flat_map(|spec| &spec.task.container.options.mounts)
-        .filter(|it| is_own(it));
-    names.extend(mounts.filter_map(|it| it.source.node_volume()).map(str::to_owned));
+    let recorded = store.revisions(stack).flat_map(|it| &it.members);
+    let mut names: BTreeSet<_> = store
+        .stack_services(stack)
+        .flat_map(|service| replica_volumes(service, is_own))
+        .chain(recorded.flat_map(|member| recorded_volumes(&member.spec, is_own)))
+        .collect();
     let removal = store.current_revision(stack).and_then(|it| it.removal.as_ref());
     let kept = store
         .stack_services(stack)
@@ -67,7 +52,7 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     names.extend(kept.flat_map(KeptVolumes::volumes).map(|(name, _)| name));
     // A rollback can bring back a removed stack that shares a volume.
     let others = store.restorable_specs().filter(|it| it.stack() != Some(stack));
-    let shared: BTreeSet<_> = others.flat_map(|it| it.task.node_volumes()).collect();
+    let shared: BTreeSet<_> = others.flat_map(|spec| recorded_volumes(spec, |_| true)).collect();
     names.retain(|name| {
         Volume::is_valid_name(name)
             && !shared.contains(name.as_str())
@@ -77,6 +62,30 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
                 .all(|it| it.spec.stack() == Some(stack))
     });
     names
+}
+
+/// Returns the volumes that the replicas of `service` have in the mounts that `is_wanted`, with their templates expanded.
+fn replica_volumes(service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    if service.spec.task.node_volumes().next().is_none() {
+        return names;
+    }
+    let scale = service
+        .spec
+        .started()
+        .mode
+        .scale_mut()
+        .map_or(1, |it| (*it).max(1));
+    for task in (1..=scale).map(|slot| Task::sample(service, slot)) {
+        let mounts = task.volume_mounts().filter(|(_, mount)| is_wanted(mount));
+        names.extend(mounts.map(|(name, _)| name.clone()));
+    }
+    names
+}
+
+/// Returns the [`replica_volumes`] of a service that would be created from the `spec` of a revision.
+fn recorded_volumes(spec: &ServiceSpec, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
+    replica_volumes(&new_service(ServiceId::from_bits(0), spec.clone()), is_wanted)
 }
 
 impl<'a> Deployment<'a> {

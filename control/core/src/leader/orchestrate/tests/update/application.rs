@@ -1,9 +1,9 @@
 //! Tests of a stack in the dialect `compose`: its defaults, the return of a failed revision, and its life cycle.
 
-use mesh_model::label::{DEPENDS_ON, HTTP, STACK_DIALECT};
+use mesh_model::label::{DEPENDS_ON, HTTP, STACK, STACK_DIALECT};
 use mesh_model::object::{Member, Retreat, Stay};
 use mesh_model::port::{Port, Protocol, PublishMode, PublishedPort};
-use mesh_model::spec::{Mount, ServiceMode, ServiceSpec};
+use mesh_model::spec::{Mount, MountSource, ServiceMode, ServiceSpec};
 
 use super::releases::{options, roll_back};
 use super::*;
@@ -308,6 +308,21 @@ fn stopped_stack_starts_with_its_scale_and_revisions() {
     assert_eq!(images(&cluster, web), all(GOOD, 3));
     assert_eq!(cluster.store.revisions("shop").count(), 1);
     assert_eq!(cluster.store.service_tasks(id(&cluster, "migrate")).count(), 1);
+}
+
+#[test]
+fn removed_stack_owns_volumes_with_templated_names() {
+    let mut cluster = cluster();
+    let mut mount = volume("data-{{.Task.Slot}}");
+    if let MountSource::Volume { labels, .. } = &mut mount.source {
+        labels.insert(STACK.to_owned(), "shop".to_owned());
+    }
+    let mut spec = mounting(service("db", GOOD, &[]), mount);
+    spec.mode = ServiceMode::Replicated { replicas: 2 };
+    deploy(&mut cluster, &[spec]);
+    remove(&mut cluster);
+    let names = stack::own_volumes(&cluster.store, "shop");
+    assert_eq!(Vec::from_iter(names), ["data-1", "data-2"]);
 }
 
 #[test]
