@@ -111,6 +111,8 @@ impl VolumeStore {
         check_name(&spec.name)?;
         check_driver(&spec.driver)?;
         Device::of_options(&spec.driver_options, true)?;
+        // A full disk has no space for this directory when a removal needs it. A task must still start on such a disk.
+        drop(create_private_dir(&self.removed));
         let dir = self.volumes.join(&spec.name);
         if self.record(&spec.name)?.is_none() {
             create_data_dir(&dir)?;

@@ -438,6 +438,33 @@ fn other_volumes_can_be_removed_after_one_removal_fails() {
     });
 }
 
+#[test]
+fn first_volume_can_be_removed_from_full_disk() {
+    on_node(async |node| {
+        let directory = node.config.data_dir.join("volumes");
+        fs::create_dir_all(&directory).expect("directory");
+        let flags = nix::mount::MsFlags::empty();
+        nix::mount::mount(
+            Some("small"),
+            &directory,
+            Some("tmpfs"),
+            flags,
+            Some("nr_inodes=16"),
+        )
+        .expect("tmpfs");
+        let volumes = VolumeStore::new(&node.config);
+        let spec = VolumeSpec {
+            name: "data".to_owned(),
+            ..VolumeSpec::default()
+        };
+        let data = volumes.create(spec).await.expect("create").mountpoint;
+        let is_full = (0..16).any(|number| fs::write(data.join(number.to_string()), "").is_err());
+        let removal = Volumes::remove(&volumes, "data").await;
+        nix::mount::umount(&directory).expect("umount");
+        assert!(is_full && removal.is_ok(), "{removal:?}");
+    });
+}
+
 /// Reads a sysctl in the task's network namespace.
 fn sysctl(node: &'static crate::support::Node, launch: &TaskLaunch, name: &str) -> String {
     let path = format!("/proc/sys/{}", name.replace('.', "/"));
