@@ -149,6 +149,7 @@ fn stack_rows(stack: &StackSummary, is_current: bool) -> Vec<Vec<String>> {
     let state = match stack.severity {
         Some(severity) => severity.to_string(),
         None if !is_current => "unknown".to_owned(),
+        None if stack.is_stopped => "stopped".to_owned(),
         None if stack.ready_services < stack.services => "in progress".to_owned(),
         None => "ok".to_owned(),
     };
@@ -221,6 +222,7 @@ mod tests {
             revision: Some(4),
             services: 2,
             ready_services: 1,
+            is_stopped: false,
             severity: problems.first().map(|it| it.severity),
             addresses: vec![
                 "shop_web: https://shop.test".to_owned(),
@@ -233,6 +235,15 @@ mod tests {
             problems,
             paths: Vec::new(),
         }
+    }
+
+    #[test]
+    fn stopped_stack_is_not_ok() {
+        let stack = StackSummary {
+            is_stopped: true,
+            ..StackSummary::default()
+        };
+        assert_eq!(stack_rows(&stack, true)[0][3], "stopped");
     }
 
     #[test]

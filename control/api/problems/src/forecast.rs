@@ -177,24 +177,25 @@ fn only_copies(Facts { store, now, .. }: &Facts, node: &Node) -> Vec<Problem> {
                 format!("the directory {place} "),
             ),
         };
-        if let Some(standby) = standby::usable(store, place) {
+        let recovery = recoveries.iter().find(|it| it.piece.item == piece.item);
+        if let Some(Source::Standby(copy)) = recovery.map(|it| it.source) {
+            let is_kept_current = standby::standbys(store, place).contains(&copy);
+            let (kind, noun) = match piece.saved_at {
+                _ if is_kept_current => (Kind::Standby, "standby"),
+                Some(_) => (Kind::Volume, "stale copy"),
+                None => (Kind::NoBackup, "stale copy"),
+            };
             let cause = format!(
-                "{what}loses the writes since its standby on {}, which is {} old; `meshctl node failover {}` continues from there",
-                store.hostname(standby.node),
-                standbys::words(now.since(standby.at)),
+                "{what}loses the writes since its {noun} on {}, which is {} old; `meshctl node failover {}` continues from there",
+                store.hostname(copy.node),
+                standbys::words(now.since(copy.at)),
                 node.description.hostname
             );
-            return Some(effect(Kind::Standby, subject, cause));
+            return Some(effect(kind, subject, cause));
         }
-        let recovery = recoveries.iter().find(|it| it.piece.item == piece.item);
-        let cause = match (recovery.map(|it| it.source), piece.saved_at.map(time_text)) {
-            (Some(Source::Standby(copy)), _) => format!(
-                "{what}loses the writes since its stale copy on {}, which is {} old",
-                store.hostname(copy.node),
-                standbys::words(now.since(copy.at))
-            ),
-            (_, Some(at)) => format!("{what}has no other copy than its backup of {at}"),
-            (_, None) => format!("{what}has no other copy"),
+        let cause = match piece.saved_at.map(time_text) {
+            Some(at) => format!("{what}has no newer copy than its backup of {at}"),
+            None => format!("{what}has no other copy"),
         };
         let kind = piece.saved_at.map_or(Kind::NoBackup, |_| Kind::Volume);
         Some(effect(kind, subject, cause))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_api::status::{ClusterSummary, Problem, ProblemKind, Severity, StackSummary, Subject, SubjectKind};
+use mesh_core::command::stack::is_stopped;
 use mesh_model::object::{NodeState, Service};
 
 use crate::{Facts, nodes, services};
@@ -43,6 +44,9 @@ pub fn stacks(Facts { store, now, .. }: &Facts, problems: &[Problem]) -> Vec<Sta
             .or_insert_with(|| StackSummary {
                 name: name.to_owned(),
                 revision: store.revisions(name).next_back().map(|it| it.number),
+                is_stopped: store
+                    .current_revision(name)
+                    .is_some_and(|it| is_stopped(store, it)),
                 ..StackSummary::default()
             });
         stack.services += 1;

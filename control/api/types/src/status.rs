@@ -52,6 +52,8 @@ pub struct StackSummary {
     pub services: usize,
     /// Number of services whose replicas all run their current spec, or have completed.
     pub ready_services: usize,
+    /// Whether `meshctl stack stop` has stopped a service of the stack.
+    pub is_stopped: bool,
     /// The `Severity` of the worst problem of a service in the stack. Null if there is none.
     pub severity: Option<Severity>,
     /// The URLs and published ports of the services.

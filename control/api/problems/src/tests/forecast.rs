@@ -71,6 +71,29 @@ fn loss_of_worker_has_the_predicted_effect() {
 }
 
 #[test]
+fn forecast_names_copy_that_a_move_left_behind() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    cluster.disk(node(3)).models_all_mounts = true;
+    let id = start(&mut cluster, database("n3"));
+    cluster.update_service(id, |spec| *spec = database("n2")).unwrap();
+    for _ in 0..12 {
+        cluster.run_for(seconds(3));
+        let set = cluster.store.volume_location("data").unwrap().clone();
+        if set.transfer.is_some() {
+            cluster.end_move_step(&set, None);
+        }
+    }
+    let now = cluster.now;
+    cluster.disk(node(3)).left_at.insert("data".to_owned(), now);
+    cluster.run_for(seconds(30));
+    let effects = effects(&cluster, "n2");
+    assert!(
+        effects[1].starts_with("volume data: loses the writes since its stale copy on n3"),
+        "{effects:?}"
+    );
+}
+
+#[test]
 fn single_node_gets_one_line() {
     let mut cluster = VirtualCluster::new(1, 1);
     start(&mut cluster, database("n1"));
