@@ -112,7 +112,8 @@ async fn confirm_volumes(
         .find(|it| it.status == "unreachable" && volumes.contains(&it.name))
     {
         return Err(CliError::Failed(format!(
-            "node {} has volume {} and does not respond; nothing was removed",
+            "node {0} has volume {1} and does not respond; nothing was removed; wait for the node, or give it up with \
+             `meshctl node rm {0}`",
             copy.node, copy.name
         )));
     }
@@ -129,6 +130,16 @@ async fn confirm_volumes(
         output.note(&format!(
             "  volume {name} on {}",
             nodes_of(name, &listed).join(", ")
+        ));
+    }
+    let is_earlier_data = |name: &str| {
+        name.split_once(".before-restore-")
+            .is_some_and(|(origin, _)| volumes.iter().any(|it| it == origin))
+    };
+    for copy in listed.iter().filter(|it| is_earlier_data(&it.name)) {
+        output.note(&format!(
+            "The earlier data in {} stays on {}. `meshctl volume rm --cluster` deletes it.",
+            copy.name, copy.node
         ));
     }
     if is_forced || prompt::confirm("Only a backup can bring the data back.", output)? {

@@ -33,7 +33,15 @@ fn start(lab: &Lab, dir: &TempDir) {
             .contains("no other node can run its tasks")
             .then_some(())
     });
+    lab.ctl_on(STANDBY, &["volume", "create", "data"]).ok();
     lab.must("node update --availability active n3");
+    lab.wait("the other cause", || {
+        lab.ctl(&["status"])
+            .stdout
+            .contains("node n3 has a different volume")
+            .then_some(())
+    });
+    lab.ctl_on(STANDBY, &["volume", "rm", "data"]).ok();
     wait_for_note(lab, dir, STANDBY, "first");
 }
 
@@ -87,6 +95,10 @@ fn failover_continues_from_standby_and_keeps_data_of_returning_node() {
         "first"
     );
     assert_intact(&lab, &dir, STANDBY);
+
+    // A removal that overlooked this copy would block the next volume of its name.
+    let listed = lab.ctl(&["volume", "ls", "--cluster", "--format", "{{.Node}} {{.Status}}"]);
+    assert!(listed.stdout.contains("n2 unreachable"), "{listed:?}");
 
     // The returning node is the only place for the new standby.
     lab.fault(&["heal"]);

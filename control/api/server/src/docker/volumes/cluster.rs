@@ -1,5 +1,6 @@
 //! Handlers that list, move, remove, back up and restore the volumes of any node. They run on the leader.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
@@ -21,7 +22,7 @@ use mesh_manager::jobs::backups::restore;
 use mesh_manager::node_clients::RESPONSE_TIMEOUT;
 use mesh_manager::volume_finder::Inventory;
 use mesh_model::id::NodeId;
-use mesh_model::object::VolumeSet;
+use mesh_model::object::{CopyState, VolumeSet};
 use mesh_model::time::Timestamp;
 use mesh_node_service::uploads::chunks;
 use mesh_rpc::clock::now;
@@ -123,8 +124,8 @@ fn request(name: &str) -> VolumeRequest {
 
 /// Handles `GET /mesh/v1/volumes`.
 ///
-/// Returns the volumes of all nodes as `ClusterVolumes`. If a node cannot be queried, the volumes that its tasks are
-/// known to have used are listed with the status `unreachable`.
+/// Returns the volumes of all nodes as `ClusterVolumes`. If a node cannot be queried, the volumes that it is known
+/// to have are listed with the status `unreachable`.
 pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
     let Inventory { volumes, failures } = inventory(&api, &store).await;
@@ -138,11 +139,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
             "cannot list the volumes of {}: {error}",
             store.hostname(node)
         ));
-        for name in store
-            .volume_sets()
-            .filter(|set| set.node == node)
-            .flat_map(|set| &set.names)
-        {
+        for name in known_volumes(&store, node) {
             let volume = VolumeInfo {
                 name: name.clone(),
                 driver: "local".to_owned(),
@@ -181,6 +178,19 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
         warnings,
         failures,
     }))
+}
+
+/// Returns the volumes that the tasks of `node` have used, and its other copies of volumes with cluster scope.
+fn known_volumes(store: &Store, node: NodeId) -> BTreeSet<&String> {
+    let used = store.volume_sets().filter(|set| set.node == node);
+    let copies = store
+        .node(node)
+        .into_iter()
+        .flat_map(|it| it.volume_copies())
+        .filter(|(name, copy)| copy.state != CopyState::Removed && store.cluster_volume(name).is_some());
+    used.flat_map(|set| &set.names)
+        .chain(copies.map(|(name, _)| name))
+        .collect()
 }
 
 fn last_backup(store: &Store, name: &str, node: Option<NodeId>) -> String {
