@@ -316,6 +316,9 @@ impl HttpClient {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
+        if path.split('?').next().is_some_and(|it| it.contains("//")) {
+            return Err(CliError::Usage("a name must not be empty".to_owned()));
+        }
         let request = Request::builder()
             .method(method)
             .uri(path)

@@ -260,3 +260,11 @@ async fn error_for_missing_volume_says_which_node_has_it() {
     let unknown = format!("{}[]\n", error.replace("data", "nope"));
     assert_eq!(daemon.meshctl(&["volume", "inspect", "nope"]).await, unknown);
 }
+
+#[tokio::test]
+async fn empty_name_is_refused() {
+    let shown = FakeDaemon::new(&[])
+        .meshctl(&["node", "failover", "-f", ""])
+        .await;
+    assert!(shown.contains("a name must not be empty"), "{shown}");
+}

@@ -559,3 +559,19 @@ async fn file_of_another_stack_is_not_imported_without_its_name() {
         "{output}"
     );
 }
+
+#[tokio::test]
+async fn env_commands_refuse_files_that_they_would_ignore() {
+    let daemon = FakeDaemon::new(&[]);
+    for (line, expected) in [
+        ("import -s staging --env-file x.env", "without --env-file"),
+        ("import --env-file x.env", "without --env-file"),
+        ("set -s shop -c x.yaml A=1", "cannot be used with --stack"),
+        ("unset -s shop --env-file x.env A", "cannot be used with --stack"),
+    ] {
+        let words: Vec<_> = ["stack", "env"].into_iter().chain(line.split(' ')).collect();
+        let shown = daemon.meshctl(&words).await;
+        assert!(shown.contains(expected), "{line}: {shown}");
+    }
+    assert_eq!(daemon.changes(), [""; 0]);
+}

@@ -58,6 +58,11 @@ fn check_commands(name: &str) {
         "echo typed | meshctl stack run --rm web -- sh -c 'cat - /run/secrets/key >/uploads/note; exit 3'";
     assert_eq!(lab.shell(&dir, write).code, 3);
     assert_eq!(lab.shell(&dir, "meshctl stack run seed").ok(), "typed\nhunter2");
+    let ignored = lab.shell(&dir, "meshctl stack run -s shop --env-file other.env web true");
+    assert!(
+        ignored.stderr.contains("cannot be used with --stack"),
+        "{ignored:?}"
+    );
     let shown = terminal::run_typed(run_command(&lab, &["tty"]), "");
     assert!(
         shown.code == Some(0) && shown.lines.concat().contains("/dev/pts/"),

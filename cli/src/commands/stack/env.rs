@@ -91,6 +91,12 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
     let stack = match verb {
         Verb::Ls(args) => return list(args, client, output).await,
         Verb::Import(args) => {
+            if args.stack.has_env_file() {
+                return Err(CliError::Usage(
+                    "pass the file without --env-file, as in `meshctl stack env import --stack STACK FILE`"
+                        .to_owned(),
+                ));
+            }
             // The stack of this directory is usually production, and another file usually belongs to another stack.
             if !args.stack.is_named() && !matches!(args.file.as_str(), ".env" | "./.env") {
                 return Err(CliError::Usage(format!(
@@ -99,16 +105,16 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
                 )));
             }
             change.set = import(&args.file, output)?;
-            args.stack.find()?
+            args.stack.find_without_files()?
         }
         Verb::Set(args) => {
-            let stack = args.stack.find()?;
+            let stack = args.stack.find_without_files()?;
             change.set = assignments(&args.variables, output)?;
             stack
         }
         Verb::Unset(args) => {
             change.unset = args.names;
-            args.stack.find()?
+            args.stack.find_without_files()?
         }
     };
     client.http().post::<Value>(&path(&stack), &change).await?;
@@ -139,7 +145,7 @@ fn path(stack: &str) -> String {
 }
 
 async fn list(args: LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let variables = read(&args.stack.find()?, client).await?;
+    let variables = read(&args.stack.find_without_files()?, client).await?;
     let listing = Listing {
         fields: FIELDS,
         columns: if args.values {

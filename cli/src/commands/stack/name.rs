@@ -56,6 +56,21 @@ impl StackOption {
         self.stack.is_some()
     }
 
+    pub fn has_env_file(&self) -> bool {
+        !self.env_file.is_empty()
+    }
+
+    /// Returns the name for a command that needs the files for nothing else. Fails if `--stack` makes them pointless.
+    pub fn find_without_files(&self) -> Result<String, CliError> {
+        if self.is_named() && (self.has_env_file() || !self.compose_file.is_empty()) {
+            return Err(CliError::Usage(
+                "--compose-file and --env-file only select the stack here, so they cannot be used with --stack"
+                    .to_owned(),
+            ));
+        }
+        self.find()
+    }
+
     pub fn files(&self) -> FileFlags {
         FileFlags::of(&self.compose_file, &self.env_file)
     }

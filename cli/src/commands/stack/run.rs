@@ -82,6 +82,10 @@ pub async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> Result
         .find(|it| **it == full_name)
         .or_else(|| names().find(|it| *it == key))
     {
+        args.stack.find_without_files()?;
+        if args.stack.has_env_file() {
+            output.note("The command gets the service's deployed variables. Use --env to set others.");
+        }
         request.service.clone_from(name);
     } else if services.is_empty() {
         return Err(CliError::Failed(format!(

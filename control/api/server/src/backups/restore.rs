@@ -209,7 +209,7 @@ fn rehearse(node: &mut RestoreRequest) -> Result<Rehearsal, ApiError> {
     if !node.replace_node.is_empty() || !node.remove_nodes.is_empty() {
         return Err(ApiError::field(
             "KeepNodes",
-            "a rehearsal has none of the old nodes to replace or remove",
+            "a rehearsal has none of the old nodes to replace or remove; add --keep-nodes",
         ));
     }
     let availability = mesh_convert::node::availability(&node.availability)?;
