@@ -126,15 +126,6 @@ fn stack_logs_previous_logs_and_name_suggestions() {
             "{line}"
         );
     }
-    let closed = std::io::pipe().unwrap().1;
-    assert_eq!(
-        meshctl_on(&lab, 1, "stack rm shop")
-            .stdout(closed)
-            .status()
-            .unwrap()
-            .code(),
-        Some(141)
-    );
     let lines = "logs web,logs -p web,service ps web,service scale web=2,service rm web,inspect web,exec web.1 ls,\
         debug web.1,port-forward web 80,cp web.1:/etc -,map web,explain web db:80,vip inspect web,\
         network inspect default,volume inspect data,volume backup data -";
@@ -145,4 +136,13 @@ fn stack_logs_previous_logs_and_name_suggestions() {
             "{line}: {ran:?}"
         );
     }
+    let closed = std::io::pipe().unwrap().1;
+    assert_eq!(
+        meshctl_on(&lab, 1, "stack rm shop")
+            .stdout(closed)
+            .status()
+            .unwrap()
+            .code(),
+        Some(141)
+    );
 }
