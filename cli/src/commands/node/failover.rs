@@ -62,7 +62,7 @@ pub async fn run(args: &FailoverArgs, client: &Client, output: &mut Output) -> R
     let services = Vec::from_iter(&services_of(&recovered) - &services_of(&lost));
     wait_for_named_services(&services, args.detach, client, output).await?;
     output.line(&format!(
-        "If {node} returns, its tasks stop and its data is kept as stale volumes. Otherwise, run `meshctl node rm {node}`."
+        "If {node} returns, its tasks stop and it keeps its data as stale copies. Otherwise, run `meshctl node rm {node}`."
     ))?;
     check_complete(&done)
 }
