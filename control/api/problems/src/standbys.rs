@@ -9,7 +9,6 @@ use mesh_api::status::{Problem, ProblemKind as Kind, SubjectKind};
 use mesh_core::features::data::standby::{self, Group, Hold};
 use mesh_core::store::Store;
 use mesh_model::label::{STANDBY, StandbyInterval, VOLUME_SCOPE, VolumeScope};
-use mesh_model::object::{CopyState, VolumeCopy};
 use mesh_model::time::Timestamp;
 
 use crate::finding::Finding;
@@ -47,16 +46,6 @@ pub fn words(duration: Duration) -> String {
     human_duration(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)).to_lowercase()
 }
 
-/// Returns the hostname of a node whose own volume `name` leaves no place for the standby.
-fn unrelated_holder(store: &Store, group: &Group, name: &str) -> Option<String> {
-    let stamp = store.volume(name)?.stamp;
-    let is_unrelated =
-        |copy: &VolumeCopy| copy.state != CopyState::Removed && !copy.may_be_overwritten(stamp);
-    nodes::members(store)
-        .find(|node| node.id != group.source && node.volume_copy(name).is_some_and(is_unrelated))
-        .map(|node| node.description.hostname.clone())
-}
-
 fn problem(store: &Store, group: &Group, name: &str, hold: Option<&Hold>, now: Timestamp) -> Option<Problem> {
     let usable = standby::usable(store, name);
     let state = usable.map_or("has no standby".to_owned(), |it| {
@@ -91,10 +80,13 @@ fn problem(store: &Store, group: &Group, name: &str, hold: Option<&Hold>, now: T
             format!("node {} needs the space for its tasks", store.hostname(*node)),
             "meshctl doctor".to_owned(),
         ),
-        (Some(Hold::NoNode), _) if let Some(node) = unrelated_holder(store, group, name) => (
+        (Some(Hold::NameTaken { name, node }), _) => (
             Warning,
-            format!("node {node} has a different volume with this name"),
-            format!("meshctl volume rm --node {node} {name} (if you no longer need that volume)"),
+            format!("node {} has a different volume {name}", store.hostname(*node)),
+            format!(
+                "meshctl volume rm --node {} {name} (if you no longer need that volume)",
+                store.hostname(*node)
+            ),
         ),
         (Some(Hold::NoNode), _) => (
             Warning,

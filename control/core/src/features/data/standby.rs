@@ -61,6 +61,8 @@ pub enum Hold {
     Evicted(NodeId),
     /// No other node could run the volumes' tasks.
     NoNode,
+    /// Each node that could run the volumes' tasks has a different volume with one of their names, as `node` does.
+    NameTaken { name: String, node: NodeId },
 }
 
 /// Returns the label that a volume or one of its services has. Of several services, the shortest interval counts.
@@ -116,6 +118,17 @@ pub fn standbys(store: &Store, name: &str) -> Vec<Standby> {
 /// Returns the newest standby of the volume `name` whose node is up.
 pub fn usable(store: &Store, name: &str) -> Option<Standby> {
     standbys(store, name).into_iter().find(|it| is_up(store, it.node))
+}
+
+/// Returns whether `node` has data under the name of `volume` that a standby must not overwrite.
+fn has_other_data(node: &Node, volume: &Volume) -> bool {
+    let Some(copy) = node.volume_copy(&volume.name) else {
+        return false;
+    };
+    // An interrupted eviction leaves a standby without a stamp.
+    let is_ours = copy.stamp.is_some() || is_kept_on(node, &volume.name);
+    let may_overwrite = copy.state == CopyState::Stale && is_ours && copy.may_be_overwritten(volume.stamp);
+    copy.state != CopyState::Removed && !may_overwrite
 }
 
 fn is_up(store: &Store, node: NodeId) -> bool {
@@ -236,11 +249,21 @@ impl Group {
                 id: node.id,
             }
         };
-        let candidates = store.nodes().filter(|node| self.may_use(store, node));
-        candidates
-            .min_by_key(|node| rank(node))
-            .map(|node| node.id)
-            .ok_or(Hold::NoNode)
+        let mut hold = Hold::NoNode;
+        let mut candidates = Vec::new();
+        for node in store.nodes().filter(|node| self.could_take_over(store, node)) {
+            match self.volumes(store).find(|volume| has_other_data(node, volume)) {
+                Some(volume) => {
+                    hold = Hold::NameTaken {
+                        name: volume.name.clone(),
+                        node: node.id,
+                    }
+                }
+                None => candidates.push(node),
+            }
+        }
+        let best = candidates.into_iter().min_by_key(|node| rank(node));
+        best.map(|node| node.id).ok_or(hold)
     }
 
     /// Returns the node that must give up the group's standbys, or the stale copies that they have become.
@@ -275,18 +298,11 @@ impl Group {
         needs_space && !self.volumes(store).any(is_earlier)
     }
 
-    /// Returns whether `node` could run the volumes' tasks, and has no other data under their names.
-    fn may_use(&self, store: &Store, node: &Node) -> bool {
+    /// Returns whether `node` is not the source, and could run the volumes' tasks.
+    fn could_take_over(&self, store: &Store, node: &Node) -> bool {
         let suits = |volume: &Volume| {
-            let copy = node
-                .volume_copy(&volume.name)
-                .filter(|it| it.state != CopyState::Removed);
             let owners = store.volume_owners(&volume.name);
-            copy.is_none_or(|it| {
-                // An interrupted eviction leaves a standby without a stamp.
-                let is_ours = it.stamp.is_some() || is_kept_on(node, &volume.name);
-                it.state == CopyState::Stale && is_ours && it.may_be_overwritten(volume.stamp)
-            }) && owners
+            owners
                 .values()
                 .all(|service| is_suitable(node, &service.spec.task))
         };
