@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mesh_model::data::origin;
 use mesh_model::id::NodeId;
 use mesh_model::label::PIN_DIRECTORIES;
 use mesh_model::object::{Cluster, DirectoryPin, Item, Service, Task, TaskState};
@@ -103,6 +104,27 @@ pub(crate) fn remember_pins(store: &Store, service: &Service) -> Option<Write> {
     cluster
         .former_pins
         .drain(..cluster.former_pins.len().saturating_sub(FORMER_PINS_MAX));
+    Some(Write::update(cluster.into()))
+}
+
+/// Returns the write that records that `item` of a removed service has been restored on `node`, if its own node has left
+/// the cluster. The other directories of that pin stay lost.
+pub(super) fn repin_former(store: &Store, item: &Item, node: NodeId) -> Option<Write> {
+    let place = item.place()?;
+    let mut cluster = Cluster::clone(store.cluster()?);
+    let index = cluster.former_pins.iter().rposition(|(_, pin)| {
+        let host = origin(&pin.hostname, pin.node);
+        pin.has(place) && store.member(pin.node).is_none() && item.host() == Some(host.as_str())
+    })?;
+    let (slot, lost) = cluster.former_pins[index].clone();
+    // The last pin of a place is the one that counts.
+    let restored = DirectoryPin {
+        node,
+        hostname: store.hostname(node),
+        paths: vec![place.to_owned()],
+        ..lost
+    };
+    cluster.former_pins.push((slot, restored));
     Some(Write::update(cluster.into()))
 }
 
@@ -246,7 +268,7 @@ pub(crate) fn pinned_places(store: &Store) -> impl Iterator<Item = PinnedPlace<'
                 pin.node,
                 &pin.hostname,
             );
-            let item = Item::of_place(path, mesh_model::data::origin(&pin.hostname, pin.node));
+            let item = Item::of_place(path, origin(&pin.hostname, pin.node));
             PinnedPlace {
                 service,
                 slot,

@@ -379,6 +379,9 @@ pub fn repin(store: &Store, item: &Item, node: NodeId) -> Vec<Write> {
         service.directory_pins.insert(restored.slot, pin);
         changed.push(service);
     }
+    if changed.is_empty() {
+        return Vec::from_iter(directory::repin_former(store, item, node));
+    }
     changed
         .into_iter()
         .map(|service| Write::update(service.into()))

@@ -351,7 +351,8 @@ pub(crate) fn describe_site(store: &Store, task: &Task, site: &Site) -> String {
             let restore = is_saved.then(|| format!("run `{}`, or ", restore_command(&item.name(), false)));
             format!(
                 "waiting for the {item}, a removed node; {}to use another NODE's directory as it is, update the service \
-                 with `--constraint-add node.hostname==NODE --label-add {PIN_DIRECTORIES}=off`",
+                 with `--constraint-add node.hostname==NODE --label-add {PIN_DIRECTORIES}=off`, and remove the label \
+                 once the task runs",
                 restore.unwrap_or_default()
             )
         }

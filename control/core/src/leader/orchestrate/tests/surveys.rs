@@ -164,8 +164,8 @@ fn other_contents_do_not_stand_in_for_a_lost_directory() {
     assert!(restore::directory_target(&cluster.store, &item, false).is_some());
 }
 
-#[test]
-fn new_service_refuses_older_copy_of_lost_directory() {
+/// Returns a cluster that has lost a service's directory `/srv` with n3. The service is removed, and n2 has other contents.
+fn with_lost_directory() -> VirtualCluster {
     let mut cluster = cluster();
     (2..=3).for_each(|number| fill(&mut cluster, number, "/srv"));
     let first = start(&mut cluster, on(node(3), db(&["/srv"])));
@@ -173,6 +173,12 @@ fn new_service_refuses_older_copy_of_lost_directory() {
     cluster.silence(node(3));
     cluster.run_for(secs(60));
     cluster.remove_node(node(3), true).unwrap();
+    cluster
+}
+
+#[test]
+fn new_service_refuses_older_copy_of_lost_directory() {
+    let mut cluster = with_lost_directory();
     let task = start(&mut cluster, db(&["/srv"]));
     assert!(
         task.node.is_none() && task.status.err.contains("/srv of n3, a removed node"),
@@ -181,6 +187,40 @@ fn new_service_refuses_older_copy_of_lost_directory() {
 
     cluster.describe(node(2), |description| "n3".clone_into(&mut description.hostname));
     assert_runs_on(&mut cluster, task.service, 2);
+}
+
+#[test]
+fn chosen_copy_of_lost_directory_pins_its_task() {
+    let mut cluster = with_lost_directory();
+    let service = start(&mut cluster, db(&["/srv"])).service;
+    let choose = |spec: &mut ServiceSpec| {
+        *spec = on(node(2), spec.clone());
+        spec.labels.insert(PIN_DIRECTORIES.to_owned(), "off".to_owned());
+    };
+    cluster.update_service(service, choose).unwrap();
+    assert_runs_on(&mut cluster, service, 2);
+    cluster
+        .update_service(service, |spec| *spec = db(&["/srv"]))
+        .unwrap();
+    assert_runs_on(&mut cluster, service, 2);
+    assert!(data::directory_pin(&cluster.store, &only(&cluster, service)).is_some());
+}
+
+#[test]
+fn new_service_finds_directory_that_was_restored_before() {
+    let mut cluster = with_lost_directory();
+    fill(&mut cluster, 1, "/srv");
+    let item = Item::Directory {
+        path: "/srv".to_owned(),
+        host: mesh_model::data::origin("n3", node(3)),
+    };
+    let restored = Transaction {
+        at: cluster.now,
+        writes: data::repin(&cluster.store, &item, node(1)),
+    };
+    cluster.commit(&restored).unwrap();
+    let service = start(&mut cluster, db(&["/srv"])).service;
+    assert_runs_on(&mut cluster, service, 1);
 }
 
 #[test]
