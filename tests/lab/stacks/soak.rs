@@ -26,8 +26,8 @@ use crate::support::tasks::{kill_task, task_ids};
 const ROUND: Duration = Duration::from_mins(1);
 /// Time until a fault is repaired.
 const OUTAGE: Duration = Duration::from_secs(10);
-/// Time within which `status` must report a disk's fault.
-const DISK_DETECTION: Duration = Duration::from_mins(2);
+/// Time until a disk is repaired. `status` must report its fault by then.
+const DISK_OUTAGE: Duration = Duration::from_secs(40);
 /// Size of the disk of n2 in bytes, which holds the images.
 const DISK_SIZE: u64 = 4 << 30;
 /// Time within which the flows of closed connections must expire.
@@ -254,16 +254,14 @@ impl Soak<'_> {
     /// Leaves n2 half alive: it keeps its session and its tasks, but cannot write.
     fn impair_disk(&self, fault: Fault) {
         self.disks.inject(2, fault);
-        self.lab.wait_up_to(DISK_DETECTION, "the disk's problem", || {
-            thread::sleep(Duration::from_secs(1));
-            let shown = self.lab.ctl(&["status"]).stdout;
-            shown
-                .lines()
-                .any(|line| line.contains("node n2") && line.contains("disk"))
-                .then_some(())
-        });
-        thread::sleep(OUTAGE);
+        thread::sleep(DISK_OUTAGE);
+        let shown = self.lab.ctl(&["status"]).stdout;
         self.disks.repair(2, fault);
+        let is_reported = |line: &str| line.contains("node n2") && line.contains("disk");
+        assert!(
+            shown.lines().any(is_reported),
+            "{fault:?} is not reported: {shown}"
+        );
     }
 
     fn recover(&self) {
