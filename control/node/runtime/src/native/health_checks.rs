@@ -20,7 +20,7 @@ use crate::task::HELPER_PATH;
 
 /// Maximum number of bytes of a command's output to keep. The rest is read and discarded.
 const OUTPUT_MAX: usize = 4096;
-/// Time after a check's timeout at which the shim kills the check's helper, which the task may have stopped.
+/// Time after a check's timeout at which the shim ends the check, whose helper the task may have stopped.
 const HELPER_GRACE: Duration = Duration::from_secs(10);
 
 /// Runs one health check on the running task in `dir`. Fails if the node cannot run the check.

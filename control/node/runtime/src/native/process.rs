@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use procfs::FromRead;
-use procfs::process::{Stat, StatFlags, all_processes};
+use procfs::process::{Stat, StatFlags, Status, all_processes};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, waitpid};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -136,6 +136,12 @@ pub fn children() -> io::Result<Vec<nix::unistd::Pid>> {
 /// Returns whether the process has called execve(2) since it was forked. Fails if there is no such process.
 pub fn has_executed(pid: u32) -> io::Result<bool> {
     Ok(read_stat(pid)?.flags & StatFlags::PF_FORKNOEXEC.bits() == 0)
+}
+
+/// Returns whether the process exists, has not exited, and is neither stopped nor traced.
+pub fn runs_freely(pid: u32) -> bool {
+    Status::from_file(format!("/proc/{pid}/status"))
+        .is_ok_and(|status| status.tracerpid == 0 && !status.state.starts_with(['Z', 'X', 'T']))
 }
 
 /// Reads `/proc/PID/stat`. `procfs` only parses the file, because callers need the error number of a failed read.

@@ -13,7 +13,7 @@ use mesh_runtime::health::{Probe, ProbeOutcome};
 use mesh_runtime::native::{NativeConfig, NativeRuntime, find_runtime};
 use mesh_runtime::task::{RunState, TaskLaunch};
 
-use crate::support::{TEST_TIMEOUT, cgroup_mounts, launch, on_node, running, state};
+use crate::support::{Node, TEST_TIMEOUT, cgroup_mounts, launch, on_node, running, state};
 
 fn command(words: &[&str]) -> Probe {
     Probe::Exec(words.iter().map(|word| (*word).to_owned()).collect())
@@ -62,6 +62,34 @@ async fn wait_for_processes(runtime: &NativeRuntime, launch: &TaskLaunch, count:
     tokio::time::timeout(TEST_TIMEOUT, reached)
         .await
         .unwrap_or_else(|_| panic!("{count} processes"));
+}
+
+/// Returns whether the task's main process `pid` has inherited a process. It reaps nothing, so that process stays in its
+/// `/proc` as a zombie.
+fn has_inherited(pid: u32) -> bool {
+    fs::read_dir(format!("/proc/{pid}/root/proc"))
+        .expect("proc")
+        .flatten()
+        .any(|process| {
+            fs::read_to_string(process.path().join("status")).is_ok_and(|it| it.contains("\nPPid:\t1\n"))
+        })
+}
+
+/// Opens a runtime that runs the shell script `on_exec` in place of `runc exec`. The script finds runc in `$runc`.
+async fn open_with_wrapper(node: &Node, on_exec: &str) -> NativeRuntime {
+    let oci_runtime = node.dir.join("slow-runc");
+    let runc = find_runtime(Path::new("runc")).expect("runc");
+    let script = format!(
+        "#!/bin/sh\nrunc={}\ncase \"$*\" in *' exec '*) ;; *) exec $runc \"$@\"; esac\n{on_exec}\n",
+        runc.display()
+    );
+    fs::write(&oci_runtime, script).expect("script");
+    fs::set_permissions(&oci_runtime, fs::Permissions::from_mode(0o755)).expect("mode");
+    let config = NativeConfig {
+        oci_runtime,
+        ..node.config.clone()
+    };
+    NativeRuntime::open(config).await.expect("open")
 }
 
 #[test]
@@ -167,14 +195,7 @@ fn health_check_command_leaves_no_processes_behind() {
         assert_eq!(late.output, "Health check exceeded timeout (500ms)");
         assert!(!late.is_healthy());
         wait_for_processes(&runtime, &launch, 1).await;
-        // The main process reaps nothing, so a process that it has inherited stays in its `/proc` as a zombie.
-        let has_inherited = fs::read_dir(format!("/proc/{pid}/root/proc"))
-            .expect("proc")
-            .flatten()
-            .any(|process| {
-                fs::read_to_string(process.path().join("status")).is_ok_and(|it| it.contains("\nPPid:\t1\n"))
-            });
-        assert!(!has_inherited, "PostgreSQL would end all sessions");
+        assert!(!has_inherited(pid), "PostgreSQL would end all sessions");
         assert_eq!(
             state(&runtime, launch.id).await,
             Some(RunState::Running { pid }),
@@ -189,24 +210,8 @@ fn health_check_command_leaves_no_processes_behind() {
 #[test]
 fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
     on_node(async |node| {
-        let (oci_runtime, runc) = (
-            node.dir.join("slow-runc"),
-            find_runtime(Path::new("runc")).expect("runc"),
-        );
-        let script = format!(
-            "#!/bin/sh\n{} \"$@\" || exit\ncase \"$*\" in *' exec '*) exec /bin/sleep 1000; esac\n",
-            runc.display()
-        );
-        fs::write(&oci_runtime, script).expect("script");
-        fs::set_permissions(&oci_runtime, fs::Permissions::from_mode(0o755)).expect("mode");
-        let config = NativeConfig {
-            oci_runtime,
-            ..node.config.clone()
-        };
-        let (runtime, launch) = (
-            NativeRuntime::open(config).await.expect("open"),
-            launch_with_check(46),
-        );
+        let runtime = open_with_wrapper(node, "$runc \"$@\" || exit\nexec /bin/sleep 1000").await;
+        let launch = launch_with_check(46);
         running(node, &runtime, &launch).await;
         let endless = command(&["/proc/1/exe", "parent"]);
         let begun = std::time::Instant::now();
@@ -219,6 +224,22 @@ fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
             begun.elapsed() >= TEST_TIMEOUT / 2,
             "the check was killed before its timeout"
         );
+    });
+}
+
+/// As on an overloaded node, the check starts so late that it still runs when the shim's patience ends, after 20 seconds.
+#[test]
+fn main_process_does_not_inherit_late_health_check() {
+    on_node(async |node| {
+        let runtime = open_with_wrapper(node, "/bin/sleep 11\nexec $runc \"$@\"").await;
+        let launch = launch_with_check(48);
+        let pid = running(node, &runtime, &launch).await;
+        let endless = command(&["/proc/1/exe", "parent"]);
+        let late = runtime.probe(&launch.id, &endless, Duration::from_secs(10)).await;
+        assert!(!late.expect("probe").is_healthy());
+        wait_for_processes(&runtime, &launch, 4).await;
+        wait_for_processes(&runtime, &launch, 1).await;
+        assert!(!has_inherited(pid), "PostgreSQL would end all sessions");
     });
 }
 

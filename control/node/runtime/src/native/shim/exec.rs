@@ -18,7 +18,7 @@ use crate::error::{Origin, RuntimeError, StartFailure};
 use crate::exec::ExecCommand;
 use crate::live_mounts::resolve;
 use crate::native::oci::{self, Target};
-use crate::native::process::{children, reap};
+use crate::native::process::{children, reap, runs_freely};
 use crate::native::spawn::EXEC_OPTIONS;
 use crate::native::task_dir::{TaskDir, TaskRecord};
 use crate::native::usage::pids_exhausted;
@@ -59,10 +59,13 @@ impl NotStarted {
 /// Maximum number of scans of a task's process list when killing the processes that a health check left behind.
 const KILL_SCANS_MAX: usize = 100;
 
+/// Maximum number of seconds for which the helper of an overdue health check may wait for CPU time.
+const STARVED_SECONDS_MAX: usize = 120;
+
 /// Runs a command inside a task. `dir` is the task's state directory. The command is read from the environment variable
 /// [`EXEC_OPTIONS`].
 ///
-/// If `is_probe` is set, the command is a health check, which is killed when the shim's standard input, a timer,
+/// If `is_probe` is set, the command is a health check, which is ended when the shim's standard input, a timer,
 /// becomes readable. When a health check ends, the other processes in its session are killed.
 pub fn exec(dir: &TaskDir, is_probe: bool) -> ExitCode {
     let error = match run(dir, is_probe) {
@@ -141,6 +144,9 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
         // Kill any process that the failed start left behind. For example, a health check can time out after the OCI
         // runtime has started the command, but before the runtime has reported the PID.
         for child in children().map_err(io("list the processes started for task"))? {
+            if is_probe {
+                let_helper_reap(&record, child)?;
+            }
             kill_session(&record, child)?;
         }
     }
@@ -166,7 +172,9 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     }
     oci::wait_for_exit(started.pid, cancel, PollTimeout::NONE)
         .map_err(io("wait for a health check of task"))?;
-    kill_session(&record, Pid::from_raw(started.pid.cast_signed()))?;
+    let helper = Pid::from_raw(started.pid.cast_signed());
+    let_helper_reap(&record, helper)?;
+    kill_session(&record, helper)?;
     // Reap the health check process without blocking. A blocking wait would hang if another process in the task
     // attached to the health check with ptrace(2) and never detached.
     Ok(reap(started.pid, WaitOptions::NOHANG).map_or(EXIT_KILLED, probe_status))
@@ -178,11 +186,34 @@ pub fn probe_status(code: i32) -> i32 {
     if code == i32::from(NOT_TRIED) { 1 } else { code }
 }
 
+/// Kills the command of a health check whose `helper` still runs, and waits until the helper has reaped it and exited.
+/// Gives up on a helper that the task has stopped or traces.
+///
+/// If the helper were killed too, the task's main process would inherit the killed command. PostgreSQL takes that for a
+/// crashed session, and ends all others.
+fn let_helper_reap(record: &TaskRecord, helper: Pid) -> Result<(), RuntimeError> {
+    let pid = helper.as_raw().cast_unsigned();
+    for _ in 0..STARVED_SECONDS_MAX {
+        if !runs_freely(pid) {
+            break;
+        }
+        kill_followers(record, helper)?;
+        oci::wait_for_exit(pid, None, PollTimeout::from(1000u16))
+            .map_err(RuntimeError::of_task("wait for a health check"))?;
+    }
+    Ok(())
+}
+
 /// Kills the task's processes that belong to one Unix session. `leader` is the PID of the session leader. The caller
 /// must not have reaped that process yet, because its PID could then be reused.
 fn kill_session(record: &TaskRecord, leader: Pid) -> Result<(), RuntimeError> {
     let _exited = kill(leader, Signal::SIGKILL);
-    let mut killed = std::collections::BTreeSet::new();
+    kill_followers(record, leader)
+}
+
+/// Kills the processes that [`kill_session`] would kill, except for `leader`.
+fn kill_followers(record: &TaskRecord, leader: Pid) -> Result<(), RuntimeError> {
+    let mut killed = std::collections::BTreeSet::from([leader]);
     for _ in 0..KILL_SCANS_MAX {
         let processes = record
             .cgroup
