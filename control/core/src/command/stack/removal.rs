@@ -37,13 +37,15 @@ pub enum History {
 /// Returns the volumes that the services of `stack` have created, and that no other service mounts. The services of its
 /// kept revisions count too.
 pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
-    let is_own = |mount: &Mount| matches!(&mount.source, MountSource::Volume { labels, .. } if labels.get(STACK).is_some_and(|it| it == stack));
-    let recorded = store.revisions(stack).flat_map(|it| &it.members);
-    let mut names: BTreeSet<_> = store
-        .stack_services(stack)
-        .flat_map(|service| replica_volumes(service, is_own))
-        .chain(recorded.flat_map(|member| recorded_volumes(&member.spec, is_own)))
-        .collect();
+    let mut names = volumes_of_services(store, stack);
+    for revision in store.revisions(stack) {
+        for member in &revision.members {
+            names.extend(recorded_volumes(store, &member.spec, |mount| {
+                is_own(mount, stack)
+            }));
+        }
+        names.extend(revision.removal.iter().flat_map(|it| it.volumes.clone()));
+    }
     let removal = store.current_revision(stack).and_then(|it| it.removal.as_ref());
     let kept = store
         .stack_services(stack)
@@ -52,7 +54,9 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     names.extend(kept.flat_map(KeptVolumes::volumes).map(|(name, _)| name));
     // A rollback can bring back a removed stack that shares a volume.
     let others = store.restorable_specs().filter(|it| it.stack() != Some(stack));
-    let shared: BTreeSet<_> = others.flat_map(|spec| recorded_volumes(spec, |_| true)).collect();
+    let shared: BTreeSet<_> = others
+        .flat_map(|spec| recorded_volumes(store, spec, |_| true))
+        .collect();
     names.retain(|name| {
         Volume::is_valid_name(name)
             && !shared.contains(name.as_str())
@@ -64,8 +68,21 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     names
 }
 
+fn is_own(mount: &Mount, stack: &str) -> bool {
+    matches!(&mount.source, MountSource::Volume { labels, .. } if labels.get(STACK).is_some_and(|it| it == stack))
+}
+
+/// Returns the own volumes of the current services of `stack`.
+fn volumes_of_services(store: &Store, stack: &str) -> BTreeSet<String> {
+    store
+        .stack_services(stack)
+        .flat_map(|service| replica_volumes(store, service, |mount| is_own(mount, stack)))
+        .collect()
+}
+
 /// Returns the volumes that the replicas of `service` have in the mounts that `is_wanted`, with their templates expanded.
-fn replica_volumes(service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
+/// The replicas that were scaled away count as long as a node has their volumes.
+fn replica_volumes(store: &Store, service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     if service.spec.task.node_volumes().next().is_none() {
         return names;
@@ -76,16 +93,32 @@ fn replica_volumes(service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTr
         .mode
         .scale_mut()
         .map_or(1, |it| (*it).max(1));
-    for task in (1..=scale).map(|slot| Task::sample(service, slot)) {
-        let mounts = task.volume_mounts().filter(|(_, mount)| is_wanted(mount));
-        names.extend(mounts.map(|(name, _)| name.clone()));
+    for slot in 1.. {
+        let task = Task::sample(service, slot);
+        let further: Vec<_> = task
+            .volume_mounts()
+            .filter(|(name, mount)| is_wanted(mount) && !names.contains(*name))
+            .map(|(name, _)| name.clone())
+            .collect();
+        if slot > scale && further.iter().all(|name| store.volume_copies(name).is_empty()) {
+            break;
+        }
+        names.extend(further);
     }
     names
 }
 
 /// Returns the [`replica_volumes`] of a service that would be created from the `spec` of a revision.
-fn recorded_volumes(spec: &ServiceSpec, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
-    replica_volumes(&new_service(ServiceId::from_bits(0), spec.clone()), is_wanted)
+fn recorded_volumes(
+    store: &Store,
+    spec: &ServiceSpec,
+    is_wanted: impl Fn(&Mount) -> bool,
+) -> BTreeSet<String> {
+    replica_volumes(
+        store,
+        &new_service(ServiceId::from_bits(0), spec.clone()),
+        is_wanted,
+    )
 }
 
 impl<'a> Deployment<'a> {
@@ -123,6 +156,7 @@ impl<'a> Deployment<'a> {
         } else if !services.is_empty() {
             let kept = |it: &&Arc<Service>| Some((it.spec.name.clone(), it.kept_volumes.clone()?));
             removal.kept_volumes = services.iter().filter_map(kept).collect();
+            removal.volumes = volumes_of_services(before, stack);
             let last = before.current_revision(stack);
             let member = |it: &&Arc<Service>| Member {
                 spec: it.spec.started(),

@@ -310,19 +310,45 @@ fn stopped_stack_starts_with_its_scale_and_revisions() {
     assert_eq!(cluster.store.service_tasks(id(&cluster, "migrate")).count(), 1);
 }
 
-#[test]
-fn removed_stack_owns_volumes_with_templated_names() {
+/// Deploys two replicas that mount the stack's own volume `name`.
+fn deploy_with_volume(name: &str) -> VirtualCluster {
     let mut cluster = cluster();
-    let mut mount = volume("data-{{.Task.Slot}}");
+    let mut mount = volume(name);
     if let MountSource::Volume { labels, .. } = &mut mount.source {
         labels.insert(STACK.to_owned(), "shop".to_owned());
     }
     let mut spec = mounting(service("db", GOOD, &[]), mount);
     spec.mode = ServiceMode::Replicated { replicas: 2 };
     deploy(&mut cluster, &[spec]);
+    cluster
+}
+
+#[test]
+fn removed_stack_owns_volumes_with_templated_names() {
+    let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
     remove(&mut cluster);
     let names = stack::own_volumes(&cluster.store, "shop");
     assert_eq!(Vec::from_iter(names), ["data-1", "data-2"]);
+}
+
+#[test]
+fn removed_stack_owns_volume_named_after_service_id() {
+    let mut cluster = deploy_with_volume("data-{{.Service.ID}}");
+    let name = format!("data-{}", id(&cluster, "db"));
+    remove(&mut cluster);
+    assert!(stack::own_volumes(&cluster.store, "shop").contains(&name));
+}
+
+#[test]
+fn stack_owns_volume_of_replica_that_was_scaled_away() {
+    let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
+    for scale in [3, 0] {
+        cluster.scale_service(id(&cluster, "db"), scale).unwrap();
+        cluster.run_for(secs(60));
+    }
+    assert!(stack::own_volumes(&cluster.store, "shop").contains("data-3"));
+    remove(&mut cluster);
+    assert!(stack::own_volumes(&cluster.store, "shop").contains("data-3"));
 }
 
 #[test]
