@@ -101,10 +101,14 @@ pub(crate) fn remember_pins(store: &Store, service: &Service) -> Option<Write> {
             .former_pins
             .extend(service.spec.pins_directories().then(|| (*slot, pin.clone())));
     }
-    cluster
-        .former_pins
-        .drain(..cluster.former_pins.len().saturating_sub(FORMER_PINS_MAX));
-    Some(Write::update(cluster.into()))
+    Some(store_former_pins(cluster))
+}
+
+/// Returns the write that stores `cluster` with its newest former pins.
+fn store_former_pins(mut cluster: Cluster) -> Write {
+    let excess = cluster.former_pins.len().saturating_sub(FORMER_PINS_MAX);
+    cluster.former_pins.drain(..excess);
+    Write::update(cluster.into())
 }
 
 /// Returns the write that records that `item` of a removed service has been restored on `node`, if its own node has left
@@ -124,8 +128,12 @@ pub(super) fn repin_former(store: &Store, item: &Item, node: NodeId) -> Option<W
         paths: vec![place.to_owned()],
         ..lost
     };
+    let is_earlier_restore = |(other, pin): &(u32, DirectoryPin)| {
+        *other == slot && pin.paths == restored.paths && store.member(pin.node).is_some()
+    };
+    cluster.former_pins.retain(|it| !is_earlier_restore(it));
     cluster.former_pins.push((slot, restored));
-    Some(Write::update(cluster.into()))
+    Some(store_former_pins(cluster))
 }
 
 /// A pin that keeps a task from starting, or from leaving its node.

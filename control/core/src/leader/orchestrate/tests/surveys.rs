@@ -214,11 +214,18 @@ fn new_service_finds_directory_that_was_restored_before() {
         path: "/srv".to_owned(),
         host: mesh_model::data::origin("n3", node(3)),
     };
-    let restored = Transaction {
-        at: cluster.now,
-        writes: data::repin(&cluster.store, &item, node(1)),
-    };
-    cluster.commit(&restored).unwrap();
+    for target in [2, 1] {
+        let restored = Transaction {
+            at: cluster.now,
+            writes: data::repin(&cluster.store, &item, node(target)),
+        };
+        cluster.commit(&restored).unwrap();
+    }
+    let pins = &cluster.store.cluster().unwrap().former_pins;
+    assert_eq!(
+        Vec::from_iter(pins.iter().map(|(_, it)| it.node)),
+        [node(3), node(1)]
+    );
     let service = start(&mut cluster, db(&["/srv"])).service;
     assert_runs_on(&mut cluster, service, 1);
 }
