@@ -20,6 +20,7 @@ use mesh_agent::session::{CloseReason, SessionState};
 use mesh_api_server::backend::{InitRequest, JoinRequest};
 use mesh_api_server::engine::Engine;
 use mesh_api_server::remote_api::RemoteApi;
+use mesh_core::features::data::has_inventory;
 use mesh_dataplane::Dataplane;
 use mesh_dns::client::{DnsControl, QueryWatch};
 use mesh_identity::LockError;
@@ -50,8 +51,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that `swarm init` waits for this node's agent to open a session with the manager.
 const INIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time that `swarm init` then waits for the node's first volume report.
-const INIT_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that `swarm init` then waits for the node's volume report.
+const INIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the node daemon. Clones are cheap and share the same state.
 #[derive(Clone)]
@@ -463,8 +464,9 @@ async fn wait_for_session(member: &ActiveNode, timeout: Duration) {
     }
 }
 
-/// Waits until the store has the first volume report of `node`. The report changes the node's version, so a client that
-/// updates the node right after `swarm init` would otherwise fail with "update out of sequence".
+/// Waits until the store has a complete volume report of `node`. A node reports the details only once it knows the cluster's
+/// version. Each report changes the node's version, so a client that updates the node right after `swarm init` would
+/// otherwise fail with "update out of sequence".
 async fn wait_for_volume_report(member: &ActiveNode, node: NodeId) {
     let Some(ActiveManager { raft, .. }) = member.manager().serving() else {
         return;
@@ -472,9 +474,9 @@ async fn wait_for_volume_report(member: &ActiveNode, node: NodeId) {
     let mut commits = raft.commits();
     let is_pending = || {
         let store = raft.store();
-        store
-            .node(node)
-            .is_some_and(|node| node.description.volumes.is_none())
+        store.node(node).is_some_and(|node| {
+            node.description.volumes.is_none() || (has_inventory(&store) && node.volume_details().is_none())
+        })
     };
     while is_pending() && commits.recv().await.is_ok() {}
 }
