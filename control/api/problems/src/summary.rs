@@ -39,14 +39,13 @@ pub fn stacks(Facts { store, now, .. }: &Facts, problems: &[Problem]) -> Vec<Sta
     all.sort_by_key(|it| &it.spec.name);
     for service in all {
         let name = service.spec.stack().unwrap_or_default();
+        let revision = store.current_revision(name);
         let stack = stacks
             .entry((name.is_empty(), name))
             .or_insert_with(|| StackSummary {
                 name: name.to_owned(),
-                revision: store.revisions(name).next_back().map(|it| it.number),
-                is_stopped: store
-                    .current_revision(name)
-                    .is_some_and(|it| is_stopped(store, it)),
+                revision: revision.map(|it| it.number),
+                is_stopped: revision.is_some_and(|it| is_stopped(store, it)),
                 ..StackSummary::default()
             });
         stack.services += 1;

@@ -12,7 +12,7 @@ use axum::http::HeaderMap;
 use mesh_api::status::{NodePaths, Problem, Status};
 use mesh_core::store::Store;
 use mesh_manager::jobs::monitor::{gateway_ports, monitoring, reports};
-use mesh_model::object::{Monitoring, NodeState};
+use mesh_model::object::Monitoring;
 use mesh_node_service::diagnostics::local;
 use mesh_problems::Depth;
 use mesh_problems::paths::name_peers;
@@ -91,9 +91,7 @@ async fn status(api: &ObserveApi, facts: Facts, depth: Depth) -> Result<Status, 
 /// Returns the paths of the nodes that are up, sorted by hostname. Those of a node that did not report are unknown.
 fn all_paths(Facts { store, reports, .. }: &Facts) -> Vec<NodePaths> {
     let describe = |(id, report): (_, &Result<NodeReport, _>)| {
-        let node = store
-            .node(id)
-            .filter(|it| it.status.state != NodeState::Disconnected)?;
+        let node = store.node(id).filter(|it| !it.status.state.is_down_or_left())?;
         let mut paths = report.as_ref().map_or_default(|it| it.paths.clone());
         name_peers(store, node, &mut paths);
         let hostname = node.description.hostname.clone();
