@@ -316,7 +316,8 @@ impl HttpClient {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        if path.split('?').next().is_some_and(|it| it.contains("//")) {
+        let without_query = path.split_once('?').map_or(path, |(it, _)| it);
+        if without_query.split('/').skip(1).any(str::is_empty) {
             return Err(CliError::Usage("a name must not be empty".to_owned()));
         }
         let request = Request::builder()

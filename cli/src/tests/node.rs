@@ -263,8 +263,8 @@ async fn error_for_missing_volume_says_which_node_has_it() {
 
 #[tokio::test]
 async fn empty_name_is_refused() {
-    let shown = FakeDaemon::new(&[])
-        .meshctl(&["node", "failover", "-f", ""])
-        .await;
-    assert!(shown.contains("a name must not be empty"), "{shown}");
+    for command in [["node", "failover", "-f", ""], ["node", "rm", "-f", ""]] {
+        let shown = FakeDaemon::new(&[]).meshctl(&command).await;
+        assert!(shown.contains("a name must not be empty"), "{shown}");
+    }
 }

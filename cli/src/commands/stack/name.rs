@@ -62,13 +62,19 @@ impl StackOption {
 
     /// Returns the name for a command that needs the files for nothing else. Fails if `--stack` makes them pointless.
     pub fn find_without_files(&self) -> Result<String, CliError> {
+        self.refuse_pointless_files()?;
+        self.find()
+    }
+
+    /// Fails if files are given although `--stack` names the stack.
+    pub fn refuse_pointless_files(&self) -> Result<(), CliError> {
         if self.is_named() && (self.has_env_file() || !self.compose_file.is_empty()) {
             return Err(CliError::Usage(
                 "--compose-file and --env-file only select the stack here, so they cannot be used with --stack"
                     .to_owned(),
             ));
         }
-        self.find()
+        Ok(())
     }
 
     pub fn files(&self) -> FileFlags {

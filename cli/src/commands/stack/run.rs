@@ -82,7 +82,7 @@ pub async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> Result
         .find(|it| **it == full_name)
         .or_else(|| names().find(|it| *it == key))
     {
-        args.stack.find_without_files()?;
+        args.stack.refuse_pointless_files()?;
         if args.stack.has_env_file() {
             output.note("The command gets the service's deployed variables. Use --env to set others.");
         }
