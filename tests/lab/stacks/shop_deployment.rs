@@ -13,8 +13,9 @@ fn example_stack_loses_no_orders_during_updates_and_drain() {
     let commands = documented_commands();
     let swap_client = |command: &String| match command.split_once("docker stack") {
         Some((before, after)) => format!("{before}meshctl stack{after}"),
-        // Unlike meshctl, Docker's CLI does not wait by default.
+        // Unlike meshctl, Docker's CLI does not wait by default, and has only one dialect.
         None => command
+            .replace(" --dialect swarm", "")
             .replace("meshctl stack", "docker stack")
             .replace("deploy", "deploy --detach=false"),
     };
