@@ -40,9 +40,7 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     let mut names = volumes_of_services(store, stack);
     for revision in store.revisions(stack) {
         for member in &revision.members {
-            names.extend(recorded_volumes(store, &member.spec, |mount| {
-                is_own(mount, stack)
-            }));
+            names.extend(recorded_volumes(&member.spec, |mount| is_own(mount, stack)));
         }
         names.extend(revision.removal.iter().flat_map(|it| it.volumes.clone()));
     }
@@ -54,9 +52,7 @@ pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
     names.extend(kept.flat_map(KeptVolumes::volumes).map(|(name, _)| name));
     // A rollback can bring back a removed stack that shares a volume.
     let others = store.restorable_specs().filter(|it| it.stack() != Some(stack));
-    let shared: BTreeSet<_> = others
-        .flat_map(|spec| recorded_volumes(store, spec, |_| true))
-        .collect();
+    let shared: BTreeSet<_> = others.flat_map(|spec| recorded_volumes(spec, |_| true)).collect();
     names.retain(|name| {
         Volume::is_valid_name(name)
             && !shared.contains(name.as_str())
@@ -76,13 +72,12 @@ fn is_own(mount: &Mount, stack: &str) -> bool {
 fn volumes_of_services(store: &Store, stack: &str) -> BTreeSet<String> {
     store
         .stack_services(stack)
-        .flat_map(|service| replica_volumes(store, service, |mount| is_own(mount, stack)))
+        .flat_map(|service| replica_volumes(service, |mount| is_own(mount, stack)))
         .collect()
 }
 
 /// Returns the volumes that the replicas of `service` have in the mounts that `is_wanted`, with their templates expanded.
-/// The replicas that were scaled away count as long as a node has their volumes.
-fn replica_volumes(store: &Store, service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
+fn replica_volumes(service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     if service.spec.task.node_volumes().next().is_none() {
         return names;
@@ -93,32 +88,16 @@ fn replica_volumes(store: &Store, service: &Service, is_wanted: impl Fn(&Mount) 
         .mode
         .scale_mut()
         .map_or(1, |it| (*it).max(1));
-    for slot in 1.. {
-        let task = Task::sample(service, slot);
-        let further: Vec<_> = task
-            .volume_mounts()
-            .filter(|(name, mount)| is_wanted(mount) && !names.contains(*name))
-            .map(|(name, _)| name.clone())
-            .collect();
-        if slot > scale && further.iter().all(|name| store.volume_copies(name).is_empty()) {
-            break;
-        }
-        names.extend(further);
+    for task in (1..=scale).map(|slot| Task::sample(service, slot)) {
+        let mounts = task.volume_mounts().filter(|(_, mount)| is_wanted(mount));
+        names.extend(mounts.map(|(name, _)| name.clone()));
     }
     names
 }
 
 /// Returns the [`replica_volumes`] of a service that would be created from the `spec` of a revision.
-fn recorded_volumes(
-    store: &Store,
-    spec: &ServiceSpec,
-    is_wanted: impl Fn(&Mount) -> bool,
-) -> BTreeSet<String> {
-    replica_volumes(
-        store,
-        &new_service(ServiceId::from_bits(0), spec.clone()),
-        is_wanted,
-    )
+fn recorded_volumes(spec: &ServiceSpec, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
+    replica_volumes(&new_service(ServiceId::from_bits(0), spec.clone()), is_wanted)
 }
 
 impl<'a> Deployment<'a> {

@@ -337,18 +337,8 @@ fn removed_stack_owns_volume_named_after_service_id() {
     let name = format!("data-{}", id(&cluster, "db"));
     remove(&mut cluster);
     assert!(stack::own_volumes(&cluster.store, "shop").contains(&name));
-}
-
-#[test]
-fn stack_owns_volume_of_replica_that_was_scaled_away() {
-    let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
-    for scale in [3, 0] {
-        cluster.scale_service(id(&cluster, "db"), scale).unwrap();
-        cluster.run_for(secs(60));
-    }
-    assert!(stack::own_volumes(&cluster.store, "shop").contains("data-3"));
-    remove(&mut cluster);
-    assert!(stack::own_volumes(&cluster.store, "shop").contains("data-3"));
+    roll_back(&mut cluster).unwrap();
+    assert!(stack::own_volumes(&cluster.store, "shop").contains(&name));
 }
 
 #[test]
