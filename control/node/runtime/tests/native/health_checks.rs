@@ -227,7 +227,7 @@ fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
     });
 }
 
-/// As on an overloaded node, the check starts so late that it still runs when the shim's patience ends, after 20 seconds.
+/// The check starts 11 seconds late, as on an overloaded node. It still runs at the shim's timeout of 20 seconds.
 #[test]
 fn main_process_does_not_inherit_late_health_check() {
     on_node(async |node| {
