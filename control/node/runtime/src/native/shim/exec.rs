@@ -170,10 +170,12 @@ fn run(dir: &TaskDir, is_probe: bool) -> Result<i32, RuntimeError> {
     if !is_probe {
         return reap(started.pid, WaitOptions::empty()).map_err(io("wait for a command of task"));
     }
-    oci::wait_for_exit(started.pid, cancel, PollTimeout::NONE)
+    let has_exited = oci::wait_for_exit(started.pid, cancel, PollTimeout::NONE)
         .map_err(io("wait for a health check of task"))?;
     let helper = Pid::from_raw(started.pid.cast_signed());
-    let_helper_reap(&record, helper)?;
+    if !has_exited {
+        let_helper_reap(&record, helper)?;
+    }
     kill_session(&record, helper)?;
     // Reap the health check process without blocking. A blocking wait would hang if another process in the task
     // attached to the health check with ptrace(2) and never detached.
