@@ -39,15 +39,15 @@ pub fn stacks(Facts { store, now, .. }: &Facts, problems: &[Problem]) -> Vec<Sta
     all.sort_by_key(|it| &it.spec.name);
     for service in all {
         let name = service.spec.stack().unwrap_or_default();
-        let revision = store.current_revision(name);
-        let stack = stacks
-            .entry((name.is_empty(), name))
-            .or_insert_with(|| StackSummary {
+        let stack = stacks.entry((name.is_empty(), name)).or_insert_with(|| {
+            let revision = store.current_revision(name);
+            StackSummary {
                 name: name.to_owned(),
                 revision: revision.map(|it| it.number),
                 is_stopped: revision.is_some_and(|it| is_stopped(store, it)),
                 ..StackSummary::default()
-            });
+            }
+        });
         stack.services += 1;
         stack.ready_services += usize::from(services::state(store, service, *now).is_ready());
         stack.severity = stack.severity.max(severities.worst(service));
