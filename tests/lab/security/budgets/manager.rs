@@ -658,7 +658,7 @@ fn owners_at_manager_limits_do_not_disturb_shop() {
     shop.assert_stored(&loads);
     let findings = world.findings();
     // The floods can starve the machine. The advice on that names the busiest task, which has exceeded no limit.
-    let mut blame = findings.lines().take_while(|it| !it.starts_with("ADVICE"));
+    let mut blame = findings.lines().filter(|it| !it.contains("is starved of CPU"));
     let innocent = ["user ann", "user bob", "shop_"];
     assert!(
         !blame.any(|line| innocent.iter().any(|name| line.contains(name))),
