@@ -9,6 +9,7 @@ mod compose_projects;
 mod django;
 mod one_off;
 mod privacy;
+mod removal;
 mod shop_deployment;
 mod shop_traffic;
 mod soak;

@@ -18,7 +18,7 @@ use crate::content::Data;
 use crate::id::NodeId;
 use crate::label::SERVICE_LABEL_PREFIX;
 use crate::name;
-use crate::object::{Task, VOLUME_NAME_MAX};
+use crate::object::{Node, Task, VOLUME_NAME_MAX};
 
 /// Maximum total cost of parsing and rendering all templates of one task. `Budget` measures cost in bytes. This limit
 /// allows about 130,000 evaluation steps, or several templates of the maximum size.
@@ -194,6 +194,31 @@ pub fn depends_on_task(text: &str) -> bool {
     text.contains("{{") && (text.contains(".Task.ID") || text.contains(".Task.Name"))
 }
 
+/// Returns whether the result of the template `text` depends on the node of `task`.
+fn depends_on_node(text: &str, task: &Task) -> bool {
+    // In a global service, the slot is the node's ID.
+    text.contains(".Node") || (task.slot == 0 && text.contains(".Slot"))
+}
+
+/// Returns the results that the template `text` has if `task` runs on one of `nodes`.
+pub fn render_on_nodes<'a>(text: &str, task: &Task, nodes: impl Iterator<Item = &'a Node>) -> Vec<String> {
+    let render = |node: &Node| {
+        let context = Context::new(TaskValues {
+            task,
+            node: node.id,
+            hostname: &node.description.hostname,
+            arch: &node.description.arch,
+        });
+        context.render(text).ok()
+    };
+    let count = if depends_on_node(text, task) {
+        usize::MAX
+    } else {
+        1
+    };
+    nodes.take(count).filter_map(render).collect()
+}
+
 /// Returns the names of the task's local volumes. A template stays unexpanded if it depends on the task's ID or node, or if
 /// it does not produce a name.
 pub fn volume_names(task: &Task) -> Vec<String> {
@@ -204,9 +229,7 @@ pub fn volume_names(task: &Task) -> Vec<String> {
         arch: "",
     });
     let render = |name: &str| {
-        // In a global service, the slot is the node's ID.
-        let is_stable =
-            !name.contains(".Node") && !depends_on_task(name) && (task.slot > 0 || !name.contains(".Slot"));
+        let is_stable = !depends_on_node(name, task) && !depends_on_task(name);
         let rendered = is_stable.then(|| context.render(name).ok()).flatten();
         rendered
             .filter(|name| name.len() <= VOLUME_NAME_MAX)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_api::mesh::{Object, StackRemoval, WatchEvent};
+use mesh_api::mesh::{ClusterVolumes, Object, StackRemoval, WatchEvent};
 use tokio::time::{Instant, sleep};
 
 use super::name::{stack_name, stack_path};
@@ -104,7 +104,11 @@ async fn confirm_volumes(
     output: &mut Output,
 ) -> Result<Vec<String>, CliError> {
     let plan: StackRemoval = client.http().delete(&format!("{path}&dryRun=1")).await?;
-    let listed = copies(client).await?.volumes;
+    let ClusterVolumes {
+        volumes: listed,
+        failures,
+        ..
+    } = copies(client).await?;
     let mut volumes = plan.volumes;
     volumes.retain(|name| !nodes_of(name, &listed).is_empty());
     if let Some(copy) = listed
@@ -116,6 +120,9 @@ async fn confirm_volumes(
              `meshctl node rm {0}`",
             copy.node, copy.name
         )));
+    }
+    for failure in failures {
+        output.note(&format!("{failure}; volumes of the stack may stay there"));
     }
     if plan.is_unchanged && volumes.is_empty() {
         return Ok(volumes);

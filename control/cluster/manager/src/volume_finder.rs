@@ -1,11 +1,12 @@
 //! Queries the nodes for the volumes that they store.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::store::Store;
 use mesh_model::id::NodeId;
-use mesh_model::label::STALE;
+use mesh_model::label::{STACK, STALE};
 use mesh_model::object::NodeState;
 use mesh_rpc::proto::{Done, VolumeInfo};
 use tokio::time::timeout;
@@ -62,6 +63,21 @@ impl Inventory {
             .map(|(node, _)| *node)
     }
 
+    /// Returns the volumes whose copies all have the label of `stack`, so that one node's label claims no other node's
+    /// data. Omits the volumes of plugins, whose storage can be in use outside the cluster.
+    pub fn labelled(&self, stack: &str) -> BTreeSet<String> {
+        let mut labelled = BTreeSet::new();
+        let mut others = BTreeSet::new();
+        for (_, volume) in &self.volumes {
+            if volume.driver == "local" && volume.labels.get(STACK).is_some_and(|it| it == stack) {
+                labelled.insert(volume.name.clone());
+            } else {
+                others.insert(volume.name.clone());
+            }
+        }
+        &labelled - &others
+    }
+
     /// Returns whether `node` holds a current copy of the volume `name`, or could not be queried.
     pub fn may_have_copy(&self, name: &str, node: NodeId) -> bool {
         let silent = self.failures.iter().map(|(node, _)| *node);
@@ -76,4 +92,31 @@ async fn list(clients: &NodeClients, store: &Store, node: NodeId) -> Result<Vec<
         .await
         .map_err(|_| ListError::TimedOut)?;
     Ok(response.map_err(CallFailure)?.into_inner().volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_is_labelled_only_if_all_its_copies_are() {
+        let copies = [
+            ("own", "local", "shop"),
+            ("own", "local", "shop"),
+            ("mixed", "local", "shop"),
+            ("mixed", "local", "blog"),
+            ("remote", "rexray", "shop"),
+        ];
+        let mut inventory = Inventory::default();
+        for (node, (name, driver, stack)) in (1..).zip(copies) {
+            let volume = VolumeInfo {
+                name: name.to_owned(),
+                driver: driver.to_owned(),
+                labels: [(STACK.to_owned(), stack.to_owned())].into(),
+                ..VolumeInfo::default()
+            };
+            inventory.volumes.push((NodeId::from_bits(node), volume));
+        }
+        assert_eq!(Vec::from_iter(inventory.labelled("shop")), ["own"]);
+    }
 }

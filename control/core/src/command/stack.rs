@@ -15,6 +15,7 @@ mod retreat;
 mod rollback;
 mod services;
 pub mod variables;
+mod volumes;
 
 use std::collections::BTreeSet;
 
@@ -23,10 +24,11 @@ pub(crate) use self::history::forget_history;
 pub use self::history::{REVISIONS_MAX, released_spec};
 pub use self::one_off::OneOff;
 pub use self::pause::{is_stopped, start, stop};
-pub use self::removal::{HISTORY_RETENTION, History, own_volumes};
+pub use self::removal::{HISTORY_RETENTION, History};
 pub(crate) use self::retreat::retreat;
 use self::services::Direction;
 pub use self::services::Effect;
+pub use self::volumes::own_volumes;
 use mesh_model::id::{ConfigKind, Entropy, SecretKind};
 use mesh_model::label::STACK;
 use mesh_model::name::Name;

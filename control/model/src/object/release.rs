@@ -126,9 +126,6 @@ pub struct Removal {
     /// The anonymous volumes of each service. Their data stays on the nodes.
     #[n(3)]
     pub kept_volumes: BTreeMap<Name, KeptVolumes>,
-    /// The stack's own named volumes. A name can depend on a service's ID, which the members do not have.
-    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
-    pub volumes: BTreeSet<String>,
 }
 
 /// A service in a [`Revision`].

@@ -13,6 +13,7 @@ use mesh_rpc::entropy::SystemEntropy;
 
 use crate::cluster::change::commit;
 use crate::cluster::{ClusterApi, audit};
+use crate::docker::volumes::cluster::inventory;
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
 
@@ -53,7 +54,7 @@ pub async fn remove(
                 .filter(|it| plan.store.service(it.id).is_none())
                 .map(|it| it.id.to_string())
                 .collect(),
-            volumes: own_volumes(store, &options.stack).into_iter().collect(),
+            volumes: Vec::new(),
             keeps_history: plan.store.current_revision(&options.stack).is_some(),
             is_unchanged: plan.transaction.writes.is_empty(),
         };
@@ -61,7 +62,13 @@ pub async fn remove(
     };
     let replicated = api.cluster.manager()?;
     if params.flag("dryRun") {
-        return Ok(JsonResponse(build(&replicated.read().await?)?.0));
+        let store = replicated.read().await?;
+        let (mut shown, _) = build(&store)?;
+        let labelled = inventory(&api, &store).await.labelled(&options.stack);
+        shown
+            .volumes
+            .extend(own_volumes(&store, &options.stack, labelled));
+        return Ok(JsonResponse(shown));
     }
     Ok(JsonResponse(
         commit(replicated.as_ref(), |store, _| build(store)).await?,

@@ -89,7 +89,7 @@ pub struct StackRemoval {
     /// The IDs of the removed services.
     #[serde(rename = "ServiceIDs")]
     pub service_ids: Vec<String>,
-    /// The stack's volumes that no other service mounts. The request does not remove them.
+    /// With `dryRun`, the stack's volumes that no other service mounts. No request for a stack removes them.
     pub volumes: Vec<String>,
     /// Whether a rollback can bring the stack back.
     pub keeps_history: bool,

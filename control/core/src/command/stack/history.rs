@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_model::object::{Member, Removal, Revision, Service};
+use mesh_model::object::{Member, Revision, Service};
 use mesh_model::spec::ServiceSpec;
 use mesh_model::time::Timestamp;
 
@@ -37,14 +37,13 @@ impl Deployment<'_> {
         match last {
             Some(last) if last.removal.is_some() => {
                 self.plan.revision = last.number;
-                // The restored services have new IDs, so only this record knows the volumes named after the old ones.
-                let removal = last.removal.as_ref().map(|it| {
-                    Box::new(Removal {
-                        volumes: it.volumes.clone(),
-                        ..Removal::default()
-                    })
-                });
-                self.write(Write::update(Revision { removal, ..last }.into()))?;
+                self.write(Write::update(
+                    Revision {
+                        removal: None,
+                        ..last
+                    }
+                    .into(),
+                ))?;
             }
             Some(last) if last.members == revision.members && revision.removal.is_none() => {
                 return self.repeat(last, revision, has_changes).map(|()| Vec::new());

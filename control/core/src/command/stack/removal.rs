@@ -5,21 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_model::content::Content;
-use mesh_model::id::{ConfigKind, SecretKind, ServiceId};
+use mesh_model::id::{ConfigKind, SecretKind};
 use mesh_model::label::STACK;
-use mesh_model::object::{
-    KeptVolumes, Member, Network, ObjectKind, Removal, Revision, Service, Task, Volume,
-};
-use mesh_model::spec::{Mount, MountSource, ServiceSpec};
+use mesh_model::object::{Member, Network, ObjectKind, Removal, Revision, Service};
 
 use super::history::forget_history;
 use super::{Deployment, Plan, has_whole_stacks, variables};
 use crate::command::content::remove_content;
 use crate::command::network::{create_network, remove_network};
 use crate::command::refusal::Refusal;
-use crate::command::service::{new_service, remove_service};
+use crate::command::service::remove_service;
 use crate::features::routes::maintenance;
-use crate::store::{ContentKind, Object, Store, TRANSACTION_MAX, Transaction, Write};
+use crate::store::{ContentKind, Object, TRANSACTION_MAX, Transaction, Write};
 
 /// Time for which a removed stack keeps its history.
 pub const HISTORY_RETENTION: Duration = Duration::from_hours(7 * 24);
@@ -32,72 +29,6 @@ const UNUSED_BYTES_MAX: usize = TRANSACTION_MAX / 8;
 pub enum History {
     Keep,
     Drop,
-}
-
-/// Returns the volumes that the services of `stack` have created, and that no other service mounts. The services of its
-/// kept revisions count too.
-pub fn own_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
-    let mut names = volumes_of_services(store, stack);
-    for revision in store.revisions(stack) {
-        for member in &revision.members {
-            names.extend(recorded_volumes(&member.spec, |mount| is_own(mount, stack)));
-        }
-        names.extend(revision.removal.iter().flat_map(|it| it.volumes.clone()));
-    }
-    let removal = store.current_revision(stack).and_then(|it| it.removal.as_ref());
-    let kept = store
-        .stack_services(stack)
-        .filter_map(|it| it.kept_volumes.as_ref());
-    let kept = kept.chain(removal.into_iter().flat_map(|it| it.kept_volumes.values()));
-    names.extend(kept.flat_map(KeptVolumes::volumes).map(|(name, _)| name));
-    // A rollback can bring back a removed stack that shares a volume.
-    let others = store.restorable_specs().filter(|it| it.stack() != Some(stack));
-    let shared: BTreeSet<_> = others.flat_map(|spec| recorded_volumes(spec, |_| true)).collect();
-    names.retain(|name| {
-        Volume::is_valid_name(name)
-            && !shared.contains(name.as_str())
-            && store
-                .volume_owners(name)
-                .values()
-                .all(|it| it.spec.stack() == Some(stack))
-    });
-    names
-}
-
-fn is_own(mount: &Mount, stack: &str) -> bool {
-    matches!(&mount.source, MountSource::Volume { labels, .. } if labels.get(STACK).is_some_and(|it| it == stack))
-}
-
-/// Returns the own volumes of the current services of `stack`.
-fn volumes_of_services(store: &Store, stack: &str) -> BTreeSet<String> {
-    store
-        .stack_services(stack)
-        .flat_map(|service| replica_volumes(service, |mount| is_own(mount, stack)))
-        .collect()
-}
-
-/// Returns the volumes that the replicas of `service` have in the mounts that `is_wanted`, with their templates expanded.
-fn replica_volumes(service: &Service, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    if service.spec.task.node_volumes().next().is_none() {
-        return names;
-    }
-    let scale = service
-        .spec
-        .started()
-        .mode
-        .scale_mut()
-        .map_or(1, |it| (*it).max(1));
-    for task in (1..=scale).map(|slot| Task::sample(service, slot)) {
-        let mounts = task.volume_mounts().filter(|(_, mount)| is_wanted(mount));
-        names.extend(mounts.map(|(name, _)| name.clone()));
-    }
-    names
-}
-
-/// Returns the [`replica_volumes`] of a service that would be created from the `spec` of a revision.
-fn recorded_volumes(spec: &ServiceSpec, is_wanted: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
-    replica_volumes(&new_service(ServiceId::from_bits(0), spec.clone()), is_wanted)
 }
 
 impl<'a> Deployment<'a> {
@@ -135,7 +66,6 @@ impl<'a> Deployment<'a> {
         } else if !services.is_empty() {
             let kept = |it: &&Arc<Service>| Some((it.spec.name.clone(), it.kept_volumes.clone()?));
             removal.kept_volumes = services.iter().filter_map(kept).collect();
-            removal.volumes = volumes_of_services(before, stack);
             let last = before.current_revision(stack);
             let member = |it: &&Arc<Service>| Member {
                 spec: it.spec.started(),

@@ -38,7 +38,7 @@ use crate::error::{ApiError, conflict};
 use crate::http::extract::{Params, Path};
 
 /// Queries all nodes for their volumes.
-async fn inventory(api: &ClusterApi, store: &Store) -> Inventory {
+pub async fn inventory(api: &ClusterApi, store: &Store) -> Inventory {
     Inventory::read(&api.cluster.node_clients().unwrap_or_default(), store).await
 }
 

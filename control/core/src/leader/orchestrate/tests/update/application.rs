@@ -323,22 +323,48 @@ fn deploy_with_volume(name: &str) -> VirtualCluster {
     cluster
 }
 
-#[test]
-fn removed_stack_owns_volumes_with_templated_names() {
-    let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
-    remove(&mut cluster);
-    let names = stack::own_volumes(&cluster.store, "shop");
-    assert_eq!(Vec::from_iter(names), ["data-1", "data-2"]);
+fn own_volumes(cluster: &VirtualCluster, stack: &str, labelled: &[&str]) -> Vec<String> {
+    let labelled = labelled.iter().map(|it| (*it).to_owned()).collect();
+    Vec::from_iter(stack::own_volumes(&cluster.store, stack, labelled))
 }
 
 #[test]
-fn removed_stack_owns_volume_named_after_service_id() {
-    let mut cluster = deploy_with_volume("data-{{.Service.ID}}");
-    let name = format!("data-{}", id(&cluster, "db"));
+fn removed_stack_owns_volumes_of_its_specs_and_with_its_label() {
+    let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
     remove(&mut cluster);
-    assert!(stack::own_volumes(&cluster.store, "shop").contains(&name));
-    roll_back(&mut cluster).unwrap();
-    assert!(stack::own_volumes(&cluster.store, "shop").contains(&name));
+    assert_eq!(
+        own_volumes(&cluster, "shop", &["data-7"]),
+        ["data-1", "data-2", "data-7"]
+    );
+}
+
+#[test]
+fn stack_does_not_own_labelled_volume_that_another_stack_mounts() {
+    let cluster = deploy_with_volume("data-{{.Node.ID}}");
+    let shared = format!("data-{}", cluster.store.nodes().last().unwrap().id);
+    assert_eq!(
+        own_volumes(&cluster, "blog", &[&shared, "data-old"]),
+        ["data-old"]
+    );
+}
+
+#[test]
+fn name_that_depends_on_node_claims_no_volume_without_label() {
+    let cluster = deploy_with_volume("data-{{.Node.ID}}");
+    assert!(own_volumes(&cluster, "shop", &[]).is_empty());
+}
+
+#[test]
+fn stack_does_not_own_volume_that_has_become_external() {
+    let mut cluster = deploy_with_volume("data");
+    assert_eq!(own_volumes(&cluster, "shop", &["data"]), ["data"]);
+    deploy(
+        &mut cluster,
+        &[mounting(service("db", GOOD, &[]), volume("data"))],
+    );
+    assert!(own_volumes(&cluster, "shop", &["data"]).is_empty());
+    remove(&mut cluster);
+    assert!(own_volumes(&cluster, "shop", &["data"]).is_empty());
 }
 
 #[test]

@@ -1,0 +1,46 @@
+//! Tests which volumes `meshctl stack rm --volumes` deletes.
+
+use std::fs;
+
+use crate::support::harness::Lab;
+use crate::support::images::import_busybox;
+
+const FILE: &str = "services:
+  app:
+    image: busybox
+    command: sleep 9999
+    init: true
+    volumes: ['slot:/slot', 'node:/node', 'id:/id', 'bound:/bound', 'given:/given']
+    deploy: {replicas: 2, update_config: {monitor: 1s}}
+volumes:
+  slot: {name: 'slot-{{.Task.Slot}}'}
+  node: {name: '{{.Node.Hostname}}-{{.Task.Slot}}'}
+  id: {name: 'id-{{.Service.ID}}'}
+  bound: {driver_opts: {type: none, o: bind, device: DIRECTORY}}
+  given: {external: true}
+";
+
+#[test]
+fn removal_deletes_volumes_of_removed_replicas_and_services() {
+    let lab = Lab::up("stackrm", 1);
+    import_busybox(&lab, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("stack.yml");
+    fs::write(&file, FILE.replace("DIRECTORY", dir.path().to_str().unwrap())).unwrap();
+    lab.must("volume create given");
+    lab.must("volume create slot-3");
+    lab.shell(&dir, "meshctl stack deploy -c stack.yml shop").ok();
+    assert_eq!(lab.must("volume ls -q").lines().count(), 8);
+
+    lab.must("service scale shop_app=1");
+    lab.must("stack rm --detach=false shop");
+    lab.shell(&dir, "sed -i 's/replicas: 2/replicas: 1/' stack.yml")
+        .ok();
+    lab.shell(&dir, "meshctl stack deploy -c stack.yml shop").ok();
+    lab.must("stack rm --volumes --force shop");
+    assert_eq!(
+        Vec::from_iter(lab.must("volume ls -q").lines()),
+        ["given", "slot-3"]
+    );
+    assert!(file.exists());
+}
