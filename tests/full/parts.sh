@@ -58,7 +58,7 @@ docker_runtime() {
         services::{options,unschedulable_tasks}::
         storage::volumes::{backups,commands,identity,moves}::
     )
-    run_tests clients "$(lab_filter $features "${others[@]}")" --run-ignored all
+    run_tests 'clients backup' "$(lab_filter $features "${others[@]}")" --run-ignored all
 }
 
 # Usage: current_docker classic|containerd
