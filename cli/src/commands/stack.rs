@@ -23,6 +23,7 @@ mod rm;
 mod rollback;
 pub mod run;
 mod services;
+mod shutdown;
 mod traffic;
 
 use clap::Subcommand;

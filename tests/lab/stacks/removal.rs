@@ -44,3 +44,28 @@ fn removal_deletes_volumes_of_removed_replicas_and_services() {
     );
     assert!(file.exists());
 }
+
+#[test]
+fn removal_does_not_wait_for_node_that_is_down() {
+    let lab = Lab::up("rmdown", 2);
+    import_busybox(&lab, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let file = "services:
+  app: {image: busybox, command: sleep 9999, init: true, volumes: ['data:/data'], deploy: {mode: global}}
+volumes: {data: }
+";
+    fs::write(dir.path().join("stack.yml"), file).unwrap();
+    lab.shell(&dir, "meshctl stack deploy -c stack.yml shop").ok();
+    lab.fault(&["crash", "n2"]);
+    lab.wait("n2 to be down", || {
+        lab.must("node ls").contains("Down").then_some(())
+    });
+
+    let refused = lab.ctl(&["stack", "rm", "--volumes", "--force", "shop"]);
+    assert!(refused.stderr.contains("n2 has volume shop_data"), "{refused:?}");
+    let removed = lab.ctl(&["stack", "rm", "--detach=false", "shop"]);
+    assert!(
+        removed.code == 0 && removed.stderr.contains("node n2 is down"),
+        "{removed:?}"
+    );
+}

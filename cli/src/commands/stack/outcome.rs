@@ -8,7 +8,7 @@ use mesh_api::mesh::{Rollout, RolloutReason, RolloutState, ServiceEffect, StackP
 use tokio::time::{Instant, sleep};
 
 use super::name::stack_path;
-use super::rm::wait_for_tasks;
+use super::shutdown::wait_for_tasks;
 use crate::client::Client;
 use crate::commands::service::wait::{report_failure, wait_converged};
 use crate::error::CliError;
@@ -115,7 +115,7 @@ pub async fn wait(
         let status = follow(stack, plan.revision, quiet, client, output).await?;
         if status.as_ref().is_some_and(|it| it.state != RolloutState::Failed) {
             if !pruned.is_empty() {
-                wait_for_tasks(&pruned, client).await?;
+                wait_for_tasks(&pruned, client, output).await?;
             }
             wait_converged(client, output).await?;
             if let Err(error) = wait_for_spare_copies(stack, quiet, client, output).await {

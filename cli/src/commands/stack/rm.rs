@@ -1,14 +1,14 @@
 //! The `meshctl stack rm` command.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_api::mesh::{ClusterVolumes, Object, StackRemoval, WatchEvent};
+use mesh_api::mesh::{ClusterVolumes, StackRemoval};
 use tokio::time::{Instant, sleep};
 
 use super::name::{stack_name, stack_path};
 use super::project::read_status;
+use super::shutdown::wait_for_tasks;
 use crate::client::Client;
 use crate::commands::service::rm::check_remaining_routes;
 use crate::commands::volume::locations::{copies, nodes_of};
@@ -16,7 +16,6 @@ use crate::commands::volume::rm::remove_copies;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::prompt;
-use crate::watch::watch_until;
 
 /// Maximum time for a node to release a volume whose tasks have ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +81,7 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
             ));
         }
         if args.volumes || !args.detach {
-            wait_for_tasks(&done.service_ids, client).await?;
+            wait_for_tasks(&done.service_ids, client, output).await?;
         }
         remove_volumes(&volumes, client, output).await?;
     }
@@ -121,8 +120,14 @@ async fn confirm_volumes(
             copy.node, copy.name
         )));
     }
-    for failure in failures {
-        output.note(&format!("{failure}; volumes of the stack may stay there"));
+    if !failures.is_empty() {
+        output.note("WARNING: not all nodes respond, so volumes of the stack may stay; see `meshctl volume ls --cluster`");
+    }
+    for name in &plan.spared_volumes {
+        output.note(&format!(
+            "Volume {name} stays on {}, because it is external, shared or no longer part of the stack.",
+            nodes_of(name, &listed).join(", ")
+        ));
     }
     if plan.is_unchanged && volumes.is_empty() {
         return Ok(volumes);
@@ -174,56 +179,4 @@ async fn remove_volumes(names: &[String], client: &Client, output: &mut Output) 
         }
     }
     Ok(())
-}
-
-/// Waits until all tasks of the `services` with these IDs have ended. The caller has removed or stopped the services.
-pub async fn wait_for_tasks(services: &[String], client: &Client) -> Result<(), CliError> {
-    let services = services.iter().map(String::as_str).collect();
-    let mut tasks = ActiveTasks {
-        services,
-        tasks: BTreeSet::new(),
-        synced: false,
-    };
-    watch_until(client, "/mesh/v1/watch?kinds=task", |event| {
-        tasks.apply(event);
-        Ok((tasks.synced && tasks.tasks.is_empty()).then_some(()))
-    })
-    .await
-}
-
-/// Tracks, from watch events, which tasks of a set of services have not ended yet.
-struct ActiveTasks<'a> {
-    services: BTreeSet<&'a str>,
-    tasks: BTreeSet<String>,
-    /// Whether the watch has delivered its initial snapshot.
-    synced: bool,
-}
-
-impl ActiveTasks<'_> {
-    fn apply(&mut self, event: WatchEvent) {
-        match event {
-            WatchEvent::Put {
-                object: Object::Task(task),
-                ..
-            } => {
-                let has_ended = matches!(
-                    task.status.state.as_str(),
-                    "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
-                );
-                if has_ended {
-                    self.tasks.remove(&task.id);
-                } else if self.services.contains(task.service_id.as_str()) {
-                    self.tasks.insert(task.id);
-                }
-            }
-            WatchEvent::Put { .. } => {}
-            WatchEvent::Delete { id, .. } => {
-                self.tasks.remove(&id);
-            }
-            WatchEvent::Synced { present, .. } => {
-                self.tasks.retain(|id| present.contains(id));
-                self.synced = true;
-            }
-        }
-    }
 }

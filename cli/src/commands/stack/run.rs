@@ -178,7 +178,10 @@ async fn wait_until_ready(
             return Ok((state.service_id, exec));
         }
         if !state.waiting.is_empty() && state.waiting != shown {
-            output.note(&format!("Waiting: {}", printable(&state.waiting)));
+            output.note(&format!(
+                "The command has not started yet: {}",
+                printable(&state.waiting)
+            ));
             shown = state.waiting;
         }
     }

@@ -54,9 +54,9 @@ pub async fn remove(
                 .filter(|it| plan.store.service(it.id).is_none())
                 .map(|it| it.id.to_string())
                 .collect(),
-            volumes: Vec::new(),
             keeps_history: plan.store.current_revision(&options.stack).is_some(),
             is_unchanged: plan.transaction.writes.is_empty(),
+            ..StackRemoval::default()
         };
         Ok::<_, ApiError>((shown, plan.transaction))
     };
@@ -65,9 +65,9 @@ pub async fn remove(
         let store = replicated.read().await?;
         let (mut shown, _) = build(&store)?;
         let labelled = inventory(&api, &store).await.labelled(&options.stack);
-        shown
-            .volumes
-            .extend(own_volumes(&store, &options.stack, labelled));
+        let own = own_volumes(&store, &options.stack, &labelled);
+        shown.spared_volumes = labelled.difference(&own).cloned().collect();
+        shown.volumes = own.into_iter().collect();
         return Ok(JsonResponse(shown));
     }
     Ok(JsonResponse(

@@ -91,6 +91,8 @@ pub struct StackRemoval {
     pub service_ids: Vec<String>,
     /// With `dryRun`, the stack's volumes that no other service mounts. No request for a stack removes them.
     pub volumes: Vec<String>,
+    /// With `dryRun`, the other volumes that a stack of this name has created.
+    pub spared_volumes: Vec<String>,
     /// Whether a rollback can bring the stack back.
     pub keeps_history: bool,
     /// Whether the request changes nothing.

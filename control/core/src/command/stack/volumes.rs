@@ -6,23 +6,27 @@ use mesh_model::id::ServiceId;
 use mesh_model::label::STACK;
 use mesh_model::object::{KeptVolumes, Service, Task, Volume};
 use mesh_model::spec::{Mount, MountSource, ServiceSpec};
-use mesh_model::template::render_on_nodes;
+use mesh_model::template::{matches_rendered, render_on_nodes};
 
 use crate::command::service::new_service;
 use crate::store::Store;
 
 /// Returns the volumes of `stack` that nothing else needs.
 ///
-/// `labelled` are the volumes that have the stack's label on their nodes. Only they include the names that depend on a
-/// node, or that no spec produces any more, such as those of removed replicas. The specs add the volumes that were created
-/// without the label, or whose nodes do not respond.
-pub fn own_volumes(store: &Store, stack: &str, labelled: BTreeSet<String>) -> BTreeSet<String> {
-    let mut names = labelled;
+/// `labelled` are the volumes that have the stack's label on their nodes. They supply the results of templates that the
+/// specs do not show, such as the names for removed replicas. The label alone claims nothing, because it stays on a
+/// volume that has become external, and because an unrelated stack may have had the same name.
+pub fn own_volumes(store: &Store, stack: &str, labelled: &BTreeSet<String>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut patterns = BTreeSet::new();
     let mut spared = external_volumes(store, stack);
     // A rollback can bring back a removed stack that shares a volume.
     for spec in store.restorable_specs() {
         if belongs_to(spec, stack) {
             names.extend(declared_volumes(&sample_service(spec), stack));
+            let mounts = spec.task.container.options.mounts.iter();
+            let own = mounts.filter(|it| has_label(it, stack));
+            patterns.extend(own.filter_map(|it| it.source.volume_name()));
         } else {
             spared.extend(possible_volumes(store, spec, |_| true));
         }
@@ -31,6 +35,8 @@ pub fn own_volumes(store: &Store, stack: &str, labelled: BTreeSet<String>) -> BT
     for service in store.stack_services(stack) {
         names.extend(declared_volumes(service, stack));
     }
+    let fits = |name: &&String| patterns.iter().any(|pattern| matches_rendered(pattern, name));
+    names.extend(labelled.iter().filter(fits).cloned());
     names.extend(anonymous_volumes(store, stack));
     names.retain(|name| {
         Volume::is_valid_name(name)
@@ -63,20 +69,22 @@ fn anonymous_volumes(store: &Store, stack: &str) -> impl Iterator<Item = String>
         .map(|(name, _)| name)
 }
 
-/// Returns the volumes that `stack` mounts only as external ones. An earlier revision may have created them.
+/// Returns the volumes that `stack` has mounted as external ones, unless its latest services declare them as their own.
 fn external_volumes(store: &Store, stack: &str) -> BTreeSet<String> {
-    let mut specs: Vec<_> = store.stack_services(stack).map(|it| &it.spec).collect();
-    if specs.is_empty()
+    let specs = store.restorable_specs().filter(|it| belongs_to(it, stack));
+    let external: BTreeSet<_> = specs
+        .flat_map(|spec| possible_volumes(store, spec, |it| !has_label(it, stack)))
+        .collect();
+    let mut latest: Vec<_> = store.stack_services(stack).map(|it| &it.spec).collect();
+    if latest.is_empty()
         && let Some(removal) = store.current_revision(stack)
     {
-        specs.extend(removal.members.iter().map(|it| &it.spec));
+        latest.extend(removal.members.iter().map(|it| &it.spec));
     }
-    let mut external = BTreeSet::new();
-    let mut own = BTreeSet::new();
-    for spec in specs {
-        external.extend(possible_volumes(store, spec, |it| !has_label(it, stack)));
-        own.extend(possible_volumes(store, spec, |it| has_label(it, stack)));
-    }
+    let own: BTreeSet<_> = latest
+        .into_iter()
+        .flat_map(|spec| possible_volumes(store, spec, |it| has_label(it, stack)))
+        .collect();
     &external - &own
 }
 

@@ -137,7 +137,9 @@ impl VolumeTracker {
             if !Volume::is_valid_name(&name) {
                 continue;
             }
-            let is_used = !draft.store().volume_owners(&name).is_empty();
+            // A one-off command owns no volume, but it can be the first to mount one.
+            let is_used = !draft.store().volume_owners(&name).is_empty()
+                || draft.store().volume_tasks(&name).any(|task| task.should_run());
             if is_used && draft.store().volume(&name).is_none() {
                 draft.put_volume(new_volume(draft.store(), &name));
             }

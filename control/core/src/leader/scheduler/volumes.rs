@@ -97,7 +97,13 @@ impl Scheduler {
         };
         let active: Vec<_> = group.services.values().filter(is_active).collect();
         let mut samples = samples.into_values();
-        let Some(mut first) = samples.next().or_else(|| Some(Task::sample(active.first()?, 1))) else {
+        // If no service needs the volumes, a one-off command may.
+        let command = group
+            .tasks
+            .first()
+            .and_then(|task| draft.store().service(task.service));
+        let fallback = active.first().copied().or(command);
+        let Some(mut first) = samples.next().or_else(|| Some(Task::sample(fallback?, 1))) else {
             return Vec::new();
         };
         Arc::make_mut(&mut first.spec).resources.reservations = total;

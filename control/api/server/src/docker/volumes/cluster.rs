@@ -22,7 +22,7 @@ use mesh_manager::jobs::backups::restore;
 use mesh_manager::node_clients::RESPONSE_TIMEOUT;
 use mesh_manager::volume_finder::Inventory;
 use mesh_model::id::NodeId;
-use mesh_model::object::{CopyState, VolumeSet};
+use mesh_model::object::{CopyState, TaskState, VolumeSet};
 use mesh_model::time::Timestamp;
 use mesh_node_service::uploads::chunks;
 use mesh_rpc::clock::now;
@@ -180,15 +180,22 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
     }))
 }
 
-/// Returns the volumes that the tasks of `node` have used, and its other copies of volumes with cluster scope.
+/// Returns the volumes that the tasks of `node` have used, and its other copies of volumes that services have mounted.
 fn known_volumes(store: &Store, node: NodeId) -> BTreeSet<&String> {
     let used = store.volume_sets().filter(|set| set.node == node);
     let copies = store
         .node(node)
         .into_iter()
         .flat_map(|it| it.volume_copies())
-        .filter(|(name, copy)| copy.state != CopyState::Removed && store.cluster_volume(name).is_some());
+        .filter(|(name, copy)| copy.state != CopyState::Removed && store.volume(name).is_some());
+    // The node's report lacks a volume with node scope for some seconds after its task has created it.
+    let mounted = store
+        .node_tasks(node)
+        .filter(|task| task.status.state == TaskState::Running)
+        .flat_map(|task| &task.volumes)
+        .filter(|name| store.volume(name).is_some());
     used.flat_map(|set| &set.names)
+        .chain(mounted)
         .chain(copies.map(|(name, _)| name))
         .collect()
 }

@@ -310,14 +310,18 @@ fn stopped_stack_starts_with_its_scale_and_revisions() {
     assert_eq!(cluster.store.service_tasks(id(&cluster, "migrate")).count(), 1);
 }
 
-/// Deploys two replicas that mount the stack's own volume `name`.
-fn deploy_with_volume(name: &str) -> VirtualCluster {
-    let mut cluster = cluster();
+fn own_volume(name: &str) -> Mount {
     let mut mount = volume(name);
     if let MountSource::Volume { labels, .. } = &mut mount.source {
         labels.insert(STACK.to_owned(), "shop".to_owned());
     }
-    let mut spec = mounting(service("db", GOOD, &[]), mount);
+    mount
+}
+
+/// Deploys two replicas that mount the stack's own volume `name`.
+fn deploy_with_volume(name: &str) -> VirtualCluster {
+    let mut cluster = cluster();
+    let mut spec = mounting(service("db", GOOD, &[]), own_volume(name));
     spec.mode = ServiceMode::Replicated { replicas: 2 };
     deploy(&mut cluster, &[spec]);
     cluster
@@ -325,7 +329,7 @@ fn deploy_with_volume(name: &str) -> VirtualCluster {
 
 fn own_volumes(cluster: &VirtualCluster, stack: &str, labelled: &[&str]) -> Vec<String> {
     let labelled = labelled.iter().map(|it| (*it).to_owned()).collect();
-    Vec::from_iter(stack::own_volumes(&cluster.store, stack, labelled))
+    Vec::from_iter(stack::own_volumes(&cluster.store, stack, &labelled))
 }
 
 #[test]
@@ -333,17 +337,19 @@ fn removed_stack_owns_volumes_of_its_specs_and_with_its_label() {
     let mut cluster = deploy_with_volume("data-{{.Task.Slot}}");
     remove(&mut cluster);
     assert_eq!(
-        own_volumes(&cluster, "shop", &["data-7"]),
+        own_volumes(&cluster, "shop", &["data-7", "other"]),
         ["data-1", "data-2", "data-7"]
     );
 }
 
 #[test]
-fn stack_does_not_own_labelled_volume_that_another_stack_mounts() {
-    let cluster = deploy_with_volume("data-{{.Node.ID}}");
+fn stack_does_not_own_labelled_volume_that_another_service_mounts() {
+    let mut cluster = deploy_with_volume("data-{{.Node.ID}}");
     let shared = format!("data-{}", cluster.store.nodes().last().unwrap().id);
+    let reader = mounting(service_spec("reader", 0), volume("data-{{.Node.ID}}"));
+    cluster.create_service(reader).unwrap();
     assert_eq!(
-        own_volumes(&cluster, "blog", &[&shared, "data-old"]),
+        own_volumes(&cluster, "shop", &[&shared, "data-old"]),
         ["data-old"]
     );
 }
@@ -363,7 +369,11 @@ fn stack_does_not_own_volume_that_has_become_external() {
         &[mounting(service("db", GOOD, &[]), volume("data"))],
     );
     assert!(own_volumes(&cluster, "shop", &["data"]).is_empty());
+    deploy(&mut cluster, &[service("db", GOOD, &[])]);
     remove(&mut cluster);
+    assert!(own_volumes(&cluster, "shop", &["data"]).is_empty());
+    let plan = Deployment::new(&cluster.store, &options(), cluster.now, &mut Seeded(9)).remove(History::Drop);
+    cluster.commit(&plan.unwrap().transaction).unwrap();
     assert!(own_volumes(&cluster, "shop", &["data"]).is_empty());
 }
 
@@ -437,6 +447,27 @@ fn service_with_own_data_does_not_run_twice_as_one_off_command() {
     };
     assert!(run(&[]).unwrap_err().to_string().contains("second instance"));
     run(&["psql".to_owned()]).unwrap();
+}
+
+#[test]
+fn one_off_command_can_be_the_first_to_mount_a_volume() {
+    let mut cluster = cluster();
+    let mut idle = mounting(service("idle", GOOD, &[]), volume("first"));
+    idle.mode = ServiceMode::Replicated { replicas: 0 };
+    deploy(&mut cluster, &[idle]);
+    let tool = mounting(service("tool", GOOD, &[]), volume("second"));
+    let command = OneOff {
+        args: vec!["dump".to_owned()],
+        ..OneOff::default()
+    };
+    for (seed, name) in (9..).zip(["idle", "tool"]) {
+        let (job, transaction) = Deployment::new(&cluster.store, &options(), cluster.now, &mut Seeded(seed))
+            .run(name, Some(&tool), &command)
+            .unwrap();
+        cluster.commit(&transaction).unwrap();
+        cluster.run_for(secs(10));
+        assert_eq!(cluster.running(job), 1, "{name}");
+    }
 }
 
 #[test]
