@@ -125,7 +125,8 @@ async fn confirm_volumes(
     }
     for name in &plan.spared_volumes {
         output.note(&format!(
-            "Volume {name} stays on {}, because it is external, shared or no longer part of the stack.",
+            "Volume {name} stays on {}: it is external or shared, or no kept revision names it. \
+             `meshctl volume rm --cluster {name}` deletes it.",
             nodes_of(name, &listed).join(", ")
         ));
     }
