@@ -69,3 +69,16 @@ volumes: {data: }
         "{removed:?}"
     );
 }
+
+#[test]
+fn removal_fails_if_only_volumes_of_stack_are_left() {
+    let lab = Lab::up("rmagain", 1);
+    lab.must("volume create --label com.docker.stack.namespace=shop shop_data");
+    let refused = lab.ctl(&["stack", "rm", "--volumes", "--force", "shop"]);
+    assert!(
+        refused.code == 1 && refused.stderr.contains("volume rm --cluster shop_data"),
+        "{refused:?}"
+    );
+    lab.must("volume rm --cluster shop_data");
+    lab.must("stack rm --volumes --force shop");
+}

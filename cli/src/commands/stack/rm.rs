@@ -131,6 +131,12 @@ async fn confirm_volumes(
         ));
     }
     if plan.is_unchanged && volumes.is_empty() {
+        // An earlier run may have failed after it had deleted the history.
+        if !plan.spared_volumes.is_empty() {
+            return Err(CliError::Failed(format!(
+                "nothing was removed; stack {stack} is gone, so it is unknown whether these volumes are its own"
+            )));
+        }
         return Ok(volumes);
     }
     let rest = if volumes.is_empty() {
